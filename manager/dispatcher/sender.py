@@ -71,7 +71,8 @@ class AssignmentSender:
         """Take a change in the store. Call `wake` after the last one."""
         self._assignments.observe(object, removed=removed)
         match object:
-            case Task() if object.node_id and not removed:
+            # A global task names its node before it is assigned, but the node does not know it yet.
+            case Task() if object.id in self._assignments.index.tasks:
                 self._changed_tasks[object.id] = object
             case ClusterVolume():
                 self._volumes.observe(object, removed=removed)

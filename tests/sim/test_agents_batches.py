@@ -5,11 +5,13 @@ import contextlib
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from common.model.node import Node
 from common.model.task import TaskState
 from common.protocol.timing import GATHER_S
 from manager.store.watch import Ring
+from tests.support import build
 from tests.support.agents_world import AgentsWorld
 
 
@@ -68,3 +70,25 @@ async def test_a_leader_that_has_missed_events_catches_up(tmp_path: Path) -> Non
         await world.until(lambda: first.engine.observe(old) is None)
         await world.want(new, TaskState.SHUTDOWN)
         await world.until_state(new, TaskState.SHUTDOWN, 1)  # no wait for the removed node
+
+
+async def test_followed_logs_include_a_global_task_that_waits_for_the_scheduler(
+    tmp_path: Path,
+) -> None:
+    world = AgentsWorld(tmp_path, seed=3, nodes=1)
+    (machine,) = world.machines
+    machine.engine.lines["new"] = [b"first\n"]
+
+    async def put(state: TaskState) -> None:
+        task = replace(build.task(id="new", node=machine.id, state=state), service_id="global")
+        await world.store.update(lambda tx: tx.put(task))
+
+    async with world.running():
+        await world.until_state(await world.create(machine), TaskState.RUNNING)
+        lines = world.dispatcher.logs(service_id="global", follow=True)
+        async with contextlib.aclosing(lines), asyncio.timeout(10), asyncio.TaskGroup() as group:
+            line = group.create_task(anext(lines))
+            await put(TaskState.PENDING)
+            await asyncio.sleep(1)
+            await put(TaskState.ASSIGNED)
+        assert line.result().data == b"first\n"
