@@ -402,3 +402,16 @@ async def test_the_options_of_a_log_request_reach_the_engine(world: AgentsWorld)
         await world.want(id, S.REMOVE)
         await world.until(lambda: machine.engine.observe(id) is None)
         assert [line async for line in world.dispatcher.logs(task_id=id)] == []
+
+
+async def test_an_agent_returns_after_a_day_of_connections_that_timed_out(
+    world: AgentsWorld,
+) -> None:
+    async with world.running():
+        (machine,) = world.machines
+        machine.silence(True)
+        await world.end_term()
+        await asyncio.sleep(24 * 3600)
+        world.lead()
+        machine.silence(False)
+        await world.until_state(await world.create(machine), S.RUNNING)

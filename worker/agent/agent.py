@@ -262,15 +262,16 @@ class Agent:
 
         Returns the message with which the manager ended the session, if there was one.
         """
+        limit_s = min(CONNECT_S * 2 ** max(self._timeouts - TIMEOUTS_MAX + 1, 0), WORK_S)
         try:
-            longer = 2 ** max(self._timeouts - TIMEOUTS_MAX + 1, 0)
-            async with asyncio.timeout(min(CONNECT_S * longer, WORK_S)):
+            async with asyncio.timeout(limit_s):
                 stream = await self._membership.connect(address)
             self._timeouts = 0
         except NodeRemoved as error:  # the node was removed while it was offline
             return Refused(reason=str(error), removed=True)
         except (ShoalError, OSError, TimeoutError) as error:
-            self._timeouts += isinstance(error, TimeoutError)
+            if isinstance(error, TimeoutError) and limit_s < WORK_S:  # or the power would overflow
+                self._timeouts += 1
             log.info("cannot reach manager %s: %s", address, describe(error))
             self._remotes.failed(address, _now())
             return None
