@@ -13,6 +13,7 @@ import msgspec
 
 from common.model.base import Model
 from common.model.certificates import Certificate
+from common.model.extension_labels import ROUTE
 from common.model.node import Node, NodeState
 from common.model.service import Service
 from common.model.task import SECOND, Task
@@ -52,6 +53,7 @@ class ServiceRow(Model, frozen=True, kw_only=True):
     wanted: int
     update: str = msgspec.field(default_factory=str)  # state of the service's last update
     ports: tuple[str, ...] = msgspec.field(default_factory=lambda: ())
+    routed: bool  # whether it has a route, so that the problems of the proxy affect it
     updated_at: dt.datetime
 
 
@@ -243,6 +245,7 @@ def _service_row(service: Service, status: ServiceStatus) -> ServiceRow:
         stack=stack_of_service(spec),
         image=container.image.partition("@")[0] if container is not None else "",
         mode=spec.mode.name,
+        routed=bool(spec.labels.get(ROUTE)),
         running=status.running_tasks,
         wanted=status.desired_tasks,
         update=service.update_status.state if service.update_status is not None else "",

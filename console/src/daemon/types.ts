@@ -35,6 +35,7 @@ export interface ServiceRow {
   Wanted: number;
   Update: string;
   Ports: string[];
+  Routed?: boolean;
   UpdatedAt: string;
 }
 

@@ -2,18 +2,21 @@
 
 import type { JSX } from "preact";
 import { useCluster, type Cluster } from "../cluster";
-import type { ServiceRow } from "../daemon/types";
+import type { Problem, ServiceRow } from "../daemon/types";
 import { State } from "./basics";
 import { counted } from "./format";
-import { failingIds, isUpdating } from "./service_state";
+import { isUpdating } from "./service_state";
 
 const hasFailedDeployment = (name: string, { problems }: Cluster): boolean =>
   problems.some((problem) => problem.Kind === "stack" && problem.Name === name && problem.Severity === "error");
 
+const affects = (problem: Problem, row: ServiceRow): boolean =>
+  problem.ID === row.ID || (row.Routed === true && problem.Name === "shoal-proxy");
+
 /** Return how many of the services have an error. The managers know, for example, that jobs need not run. */
 function unhealthyOf(rows: readonly ServiceRow[], cluster: Cluster): number {
-  const failing = failingIds(cluster);
-  return rows.filter((row) => failing.has(row.ID)).length;
+  const errors = cluster.problems.filter((problem) => problem.Severity === "error");
+  return rows.filter((row) => errors.some((problem) => affects(problem, row))).length;
 }
 
 /** Return a number by which stacks in trouble come first. */
@@ -29,7 +32,8 @@ export function StackHealth(props: { name: string; rows: readonly ServiceRow[]; 
   if (count > 0) return <State name="error">{count} of {rows.length} unhealthy</State>;
   if (rows.length === 0) return <State name="shutdown">no services</State>;
   if (props.isDeploying === true || rows.some(isUpdating)) return <State name="updating" />;
-  const own = new Set(rows.map((row) => row.ID));
-  const warnings = cluster.problems.filter((one) => own.has(one.ID) || (one.Kind === "stack" && one.Name === name)).length;
+  const warnings = cluster.problems.filter(
+    (one) => rows.some((row) => affects(one, row)) || (one.Kind === "stack" && one.Name === name),
+  ).length;
   return warnings > 0 ? <State name="warning">{counted(warnings, "warning")}</State> : <State name="healthy" />;
 }

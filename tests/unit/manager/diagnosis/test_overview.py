@@ -93,3 +93,8 @@ async def test_a_lost_node_changes_the_rows_of_its_services(update_after):
     lost = replace(node, status=replace(node.status, state=NodeState.DOWN))
     [web] = (await update_after(lost)).services
     assert (web.running, web.wanted) == (0, 2)
+
+
+async def test_a_row_says_whether_its_service_depends_on_the_proxy(update_after) -> None:
+    changes = await update_after(build.service("site", labels={"shoal.route": "a.test:80"}))
+    assert {row.name: row.routed for row in changes.services} == {"web": False, "site": True}
