@@ -71,7 +71,7 @@ def _show(
     if subject and (events := subject.events(client)):
         click.echo("In the last hour:")
         for event in events[-EVENTS:]:
-            line = event_line(event, named=event["Name"] != name)
+            line = event_line(event, named=bool(subject.stack) or event["Name"] != name)
             click.echo("\n".join(wrapped(line, _width(), "  ", " " * 18)))
 
 

@@ -4,8 +4,12 @@ import datetime as dt
 
 import msgspec
 import pytest
+from click.testing import CliRunner
 
 from cli.commands.monitoring.why import event_line, grouped, lines_of
+from cli.commands.monitoring.why_subject import Subject
+from cli.daemon.client import Client
+from cli.main import shoal
 from common.model.remedy import OR, command, parts_of
 
 
@@ -79,3 +83,12 @@ def test_only_built_commands_are_bold_and_stay_whole():
 def test_the_remedy_of_an_older_daemon_is_not_broken():
     prose = "start m2; or start empty: shoal volume forget a_volume_with_a_long_name"
     assert lines_of(DOWN | {"Remedy": prose})[1:] == [f"  do:    {prose}"]
+
+
+def test_the_events_of_a_stack_say_what_they_concern(monkeypatch):
+    at = dt.datetime.now(dt.UTC).isoformat()
+    events = [{"At": at, "Kind": "stack", "ID": "1", "Name": "shop", "Text": "created"}]
+    monkeypatch.setattr("cli.commands.monitoring.why.find_subject", lambda *_: Subject((), "shop"))
+    monkeypatch.setattr(Client, "get", lambda *_: events)
+    said = CliRunner().invoke(shoal, ["-H", "unix:///none", "why", "shop"])
+    assert said.stdout.endswith("shop: created\n")
