@@ -355,7 +355,8 @@ def services(client: Client, wanted: tuple[str, ...], quiet: bool, output: str, 
 def ps(client: Client, /, wanted: tuple[str, ...], name: str, **choices: Any) -> None:
     """List the tasks of a stack."""
     ids = [item["ID"] for item in _services(client, name)]
-    tasks = client.get("/tasks", filters={**(types.filters(wanted) or {}), "service": ids})
+    filters = {**(types.filters(wanted) or {}), "service": ids}
+    tasks = client.get("/tasks", filters=filters) if ids else []  # an empty filter matches all
     show_tasks(client, tasks, **choices)
 
 

@@ -148,3 +148,9 @@ def test_deploy_stops_waiting_after_the_timeout() -> None:
 def test_deploy_fails_if_a_service_is_removed_meanwhile() -> None:
     with pytest.raises(CliError, match="s_w was removed before"):
         wait_deployed(Cluster([]), {"w": "s_w"}, timeout_s=None, quiet=True)  # type: ignore[arg-type]
+
+
+def test_a_stack_without_services_has_no_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Cluster([])
+    assert invoke(cluster, monkeypatch, "ps", "-q", "s").exit_code == 0
+    assert "/tasks" not in [path for _, path, _, _ in cluster.sent]
