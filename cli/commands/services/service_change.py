@@ -43,6 +43,7 @@ sending_options = combined(
     quiet_wait_option,
     dry_run_option,
 )
+_SENDING = ("with_registry_auth", "no_resolve_image", "detach", "quiet", "dry_run")
 
 
 @click.command(cls=GroupedCommand, context_settings={"allow_interspersed_args": False})
@@ -99,6 +100,10 @@ def update(ctx: click.Context, /, **_: Any) -> None:
     found = client.get(f"/services/{flags['ref']}")
     dry: str | None = ctx.params["dry_run"]
     if flags.get("rollback"):
+        if flags.keys() - {"ref", "rollback", *_SENDING}:
+            raise click.UsageError(
+                "--rollback cannot be combined with other changes: roll back first, then update"
+            )
         _send(client, found, found["Spec"], dry, rollback="previous")
     else:
         if "args" in flags:

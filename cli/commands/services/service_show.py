@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -21,9 +21,6 @@ from cli.output.service_logs import LogQuery, Names, show_logs
 from cli.output.views.pretty import pretty_service
 from cli.output.views.service_history import show_history
 from cli.output.views.tasks import show_tasks, task_list_options
-
-if TYPE_CHECKING:
-    pass
 
 
 @click.command()

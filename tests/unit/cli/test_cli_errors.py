@@ -257,3 +257,13 @@ def test_wait_fails_if_a_failed_task_will_not_be_restarted(mode: dict[str, Any])
     client = _UnchangingCluster(mode, "none", [done, ("failed", "shutdown")])
     with pytest.raises(TasksFailed, match="1 task failed and will not be restarted: task: failed"):
         wait_converged(client, "s", quiet=True)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(("words", "code"), [("-q", 0), ("--replicas 5", 2), ("--image a:1", 2)])
+def test_a_rollback_refuses_changes_that_it_would_drop(
+    monkeypatch: pytest.MonkeyPatch, words: str, code: int
+) -> None:
+    found = {"ID": "1", "Spec": {}, "Version": {"Index": 1}}
+    monkeypatch.setattr(Client, "call", lambda *_, **__: found)
+    line = f"-H unix:///none service update -d --rollback {words} web"
+    assert CliRunner().invoke(shoal, line).exit_code == code
