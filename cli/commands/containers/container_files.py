@@ -151,7 +151,8 @@ def _destination(client: Client, here: Path, source: str, ref: str, path: str) -
     if found is None and path.endswith(("/", "/.")) and not here.is_dir():
         raise CliError(f"container {ref}: there is no directory {path}; create it first")
     if found is not None and found["mode"] & _GO_DIRECTORY:
-        return there, "." if source.endswith("/.") else os.path.basename(os.path.abspath(source))
+        only_contents = os.path.basename(source.rstrip("/")) == "."
+        return there, "." if only_contents else os.path.basename(os.path.abspath(source))
     if found is not None and here.is_dir():
         raise CliError(f"cannot copy the directory {source} over the file {path}; name a directory")
     whole = PurePosixPath("/", there)

@@ -660,3 +660,10 @@ def test_an_alias_or_address_without_a_network_is_refused(mode: str, flag: str) 
     assert (
         "only supported for user-defined" in invoke("create", "--network", mode, flag, "box").output
     )
+
+
+@pytest.mark.parametrize("source", [".", "./", "a/./"])
+def test_cp_of_a_dot_copies_the_contents(monkeypatch: pytest.MonkeyPatch, source: str) -> None:
+    monkeypatch.setattr(container_files, "_stat", lambda *_: {"mode": 1 << 31})
+    found = container_files._destination(Client("unix:///none"), Path(source), source, "c", "/app")
+    assert found == ("/app", ".")
