@@ -17,8 +17,9 @@ from typing import Any
 
 import click
 
+from cli.commands.images.image import fetch
 from cli.daemon.client import Client
-from cli.daemon.errors import ApiError, CliError
+from cli.daemon.errors import ApiError, CliError, if_found
 from cli.daemon.terminal import follow_size, raw_terminal, relay_terminal
 from cli.output.command import CONTAINER, pass_client
 
@@ -56,6 +57,8 @@ def debug(client: Client, image: str, user: str, ref: str, command: tuple[str, .
     target = client.get(f"/containers/{ref}/json")
     if not target["State"]["Running"]:
         raise CliError(f"container {ref} is not running: start it first")
+    if image and not if_found(lambda: client.get(f"/images/{image}/json")):
+        fetch(client, image, err=True)
     tools = image or _tools(client)
     interactive = sys.stdin.isatty() and sys.stdout.isatty()
     created = client.post(

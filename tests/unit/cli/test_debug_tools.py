@@ -2,7 +2,13 @@
 
 import struct
 
+import pytest
+from click.testing import CliRunner
+
 from cli.commands.containers.debug import is_static
+from cli.daemon.client import Client
+from cli.daemon.errors import ApiError
+from cli.main import shoal
 
 
 def program(*kinds: int) -> bytes:
@@ -18,3 +24,23 @@ def test_only_programs_without_an_interpreter_are_static() -> None:
     assert is_static(program(1, 1))
     assert not is_static(program(1, 3))
     assert not is_static(b"#!/bin/sh\n")
+
+
+def test_a_missing_image_is_pulled(monkeypatch: pytest.MonkeyPatch) -> None:
+    pulled: list[str] = []
+
+    def call(_: Client, method: str, path: str, **__: object) -> object:
+        if not pulled and path != "/containers/web/json":
+            raise ApiError(404, "No such image: tools")
+        return {"Id": "1", "State": {"Running": True}}
+
+    def objects(*_: object, query: dict[str, str], **__: object) -> list[object]:
+        pulled.append(query["fromImage"])
+        return []
+
+    monkeypatch.setattr(Client, "call", call)
+    monkeypatch.setattr(Client, "objects", objects)
+    monkeypatch.setattr("cli.commands.containers.debug._run", lambda *_: 0)
+    for _ in range(2):
+        said = CliRunner().invoke(shoal, "-H unix:///none debug --image tools web")
+        assert (said.exit_code, pulled) == (0, ["tools"])
