@@ -185,7 +185,7 @@ def build(
     targets = build_caches.read(given["cache_to"], "--cache-to")
     sources = build_caches.read(given["cache_from"], "--cache-from")
     with (
-        build_caches.loaded(client, sources) as images,
+        build_caches.loaded(client, sources, built) as images,
         _session(client, given["secrets"], given["agents"]) as session,
     ):
         given["cache_from"] = images

@@ -60,11 +60,13 @@ def _one(text: str, option: str) -> Cache:
 
 
 @contextlib.contextmanager
-def loaded(client: Client, caches: Sequence[Cache]) -> Iterator[list[str]]:
+def loaded(
+    client: Client, caches: Sequence[Cache], stages: Sequence[str] = ()
+) -> Iterator[list[str]]:
     """Yield the names of the images that serve as caches.
 
     Caches in directories are loaded into the daemon, and removed from it when this context ends. A
-    directory without a cache is left out. Raises CliError.
+    directory without a cache is left out. By then, `stages` is as for `save`. Raises CliError.
     """
     names, found = [cache.image for cache in caches if cache.image], list[str]()
     try:
@@ -73,7 +75,7 @@ def loaded(client: Client, caches: Sequence[Cache]) -> Iterator[list[str]]:
                 found += _load(client, cache.directory / _ARCHIVE)
         yield names + found
     finally:
-        _remove(client, found)
+        _remove(client, found, stages)
 
 
 def _load(client: Client, archive: Path) -> list[str]:
@@ -151,10 +153,12 @@ def _write(client: Client, directory: Path, images: Sequence[str]) -> None:
         raise CliError(f"--cache-to {directory}: {error.strerror}") from error
     finally:
         new.unlink(missing_ok=True)
-        _remove(client, names)
+        _remove(client, names, images)
 
 
-def _remove(client: Client, names: Sequence[str]) -> None:
+def _remove(client: Client, names: Sequence[str], stages: Sequence[str]) -> None:
+    """Remove `names`, except the last name of the built image, which would be deleted with it."""
     for name in names:
         with contextlib.suppress(ApiError):  # another build may have removed the image
-            client.delete(f"/images/{name}")
+            if not stages or client.get(f"/images/{stages[-1]}/json")["RepoTags"] != [name]:
+                client.delete(f"/images/{name}")

@@ -1,5 +1,6 @@
 """Tests --cache-from and --cache-to of `shoal build`."""
 
+import io
 from pathlib import Path
 
 import pytest
@@ -64,3 +65,31 @@ def test_a_failed_build_writes_no_image_id(tmp_path: Path, monkeypatch: pytest.M
         assert run.return_value == int(fails)
         answers.pop()
     assert (tmp_path / "id").read_text() == "sha256:1"
+
+
+@pytest.mark.parametrize(
+    "option", ["--cache-to=type=local,dest=.", "--cache-from=type=local,src=."]
+)
+@pytest.mark.parametrize("given", [[], ["web:1"]])
+def test_the_built_image_outlives_its_cache(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, option: str, given: list[str]
+) -> None:
+    """The daemon deletes an image with its last tag."""
+    tags = list(given)
+
+    def objects(_: Client, method: str, path: str, **__: object) -> list[dict[str, object]]:
+        if path == "/build":
+            return [{"aux": {"ID": "sha256:1"}}]
+        tags.append("shoal-build-cache:a-0")
+        return [{"stream": f"Loaded image: {tags[-1]}\n"}]
+
+    monkeypatch.chdir(tmp_path)
+    Path("Dockerfile").touch()
+    Path("shoal-build-cache.tar").touch()
+    monkeypatch.setattr(Client, "objects", objects)
+    monkeypatch.setattr(Client, "open", lambda *_, **__: io.BytesIO())
+    monkeypatch.setattr(Client, "get", lambda *_: {"RepoTags": tags})
+    monkeypatch.setattr(Client, "post", lambda *_, repo, tag: tags.append(f"{repo}:{tag}"))
+    monkeypatch.setattr(Client, "delete", lambda _, path: tags.remove(path.split("/")[2]))
+    assert CliRunner().invoke(shoal, ["-H", "unix:///none", "build", option, "."]).exit_code == 0
+    assert len(tags) == 1
