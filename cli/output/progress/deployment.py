@@ -144,10 +144,17 @@ def failure(client: Client, stack: str, deployment: Deployment) -> CliError:
             lines += log_excerpt(client, client.get(f"/tasks/{id}"))
     if deployment["State"] == "failed" and not deployment["RolledBackBy"]:
         lines += who_runs_what(deployment)
-        if any(one["Before"] for one in deployment["Services"]):
+        if _has_ever_succeeded(client, stack):
             lines.append(f"To go back, run: shoal stack rollback {stack}")
         lines.append("For what to do, run: shoal why")
     return CliError("\n".join(map(fmt.printable, lines)))
+
+
+def _has_ever_succeeded(client: Client, stack: str) -> bool:
+    with contextlib.suppress(CliError, OSError, HttpError):  # must not hide the deployment's error
+        if history := history_of(client, stack):
+            return any(one["State"] == "succeeded" for one in history["Deployments"])
+    return False
 
 
 def who_runs_what(deployment: Deployment) -> list[str]:

@@ -28,12 +28,12 @@ def deploy(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("cli.output.progress.deployment.POLL_S", 0)
 
-    def run(*answers):
+    def run(*answers, earlier="succeeded"):
         left, posted = list(answers), []
 
         def call(_, method, path, body=None, **__):
             if (method, path) == ("GET", PATH):
-                return {"Enabled": True, "Deployments": [deployment("succeeded", 3)]}
+                return {"Enabled": True, "Deployments": [deployment(earlier, 3)]}
             if not path.startswith(PATH):
                 return []
             posted.extend([body] if body else [])
@@ -86,3 +86,9 @@ def test_each_other_outcome_is_an_error(deploy, answers, text):
 def test_warnings_that_only_the_tasks_have_shown_are_printed_at_the_end(deploy):
     said, _ = deploy(deployment("running"), deployment("succeeded", Warnings=["s_web loses"]))
     assert said.stderr.count("Warning: s_web loses\n") == 1
+
+
+@pytest.mark.parametrize("earlier", ["succeeded", "failed", "overtaken"])
+def test_a_rollback_is_advised_only_if_a_deployment_has_succeeded(deploy, earlier):
+    said, _ = deploy(deployment("running"), deployment("failed"), earlier=earlier)
+    assert ("shoal stack rollback s" in str(said.exception)) == (earlier == "succeeded")
