@@ -21,7 +21,7 @@ _SUMMARY = {
     "replace": "{} to replace in place",
     "move": "{} to move",
     "stop": "{} to stop",
-    "wait": "{} to wait, see REASON",
+    "wait": "{} to wait",
 }
 
 

@@ -126,7 +126,7 @@ def test_commands_with_dry_run_show_the_plan(
     lines = result.stdout.splitlines()
     assert lines[1].split() == ["move", "web.2", "m1", "m3"]
     assert lines[2].split() == ["wait", "db", "-", "-", "no", "suitable", "node"]
-    assert lines[3] == "Plan, nothing is changed: 1 to move; 1 to wait, see REASON"
+    assert lines[3] == "Plan, nothing is changed: 1 to move; 1 to wait"
     line[line.index("--dry-run")] = "--dry-run-json"
     found = json.loads(CliRunner().invoke(entry.shoal, line).stdout)
     assert {name: found[name] for name in PLAN} == PLAN
