@@ -177,7 +177,7 @@ def pinned(spec: Json, record: Record, nodes: Iterable[str]) -> Json:
     if len(record.nodes) > 1 and replicas(spec) and data_mounts(spec):
         most = max(Counter(place.node for place in record.places).values())
         placement = spec["TaskTemplate"].setdefault("Placement", {})
-        placement["MaxReplicas"] = placement.get("MaxReplicas") or most
+        placement["MaxReplicas"] = min(placement.get("MaxReplicas") or most, most)
     return spec
 
 

@@ -86,3 +86,9 @@ def test_a_database_that_was_started_in_docker_again_is_reported() -> None:
 def test_on_a_worker_of_docker_the_error_names_the_managers() -> None:
     world = World(Cluster({}, ()), Cluster({}, ()), {}, {}, is_on_worker=True)
     assert list(obstacles.to_shoal(world, ["shop"])) == [obstacles.NO_MANAGER]
+
+
+def test_a_looser_limit_for_each_node_does_not_let_replicas_share_a_volume() -> None:
+    spec = mounting({"Type": "volume", "Source": "v"})
+    spec["TaskTemplate"]["Placement"] = {"MaxReplicas": 2}
+    assert specs.pinned(spec, TWO, NODES)["TaskTemplate"]["Placement"]["MaxReplicas"] == 1
