@@ -186,5 +186,5 @@ class Display:
         order = sorted(texts, key=lambda name: not found[name].over)
         lines = [f"{name}: {texts[name]}"[: width - 1] for name in order][-(height - 2) :]
         up = f"\033[{self._height}A" if self._height else ""
-        draw(up + "".join(f"\r\033[K{printable(line)}\n" for line in lines), nl=False)
-        self._height = max(len(lines), self._height)
+        draw(up + "".join(f"\r\033[K{printable(line)}\n" for line in lines) + "\033[J", nl=False)
+        self._height = len(lines)

@@ -6,6 +6,8 @@ from click.testing import CliRunner
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError
 from cli.main import shoal
+from cli.output.progress.service_progress import Progress
+from cli.output.progress.stack_progress import Display
 
 PATH = "/shoal/stacks/s/deployments"
 IMAGE = "Image: s_web@sha256:aaaaaaaaaaaa → s_web@sha256:bbbbbbbbbbbb"
@@ -92,3 +94,13 @@ def test_warnings_that_only_the_tasks_have_shown_are_printed_at_the_end(deploy):
 def test_a_rollback_is_advised_only_if_a_deployment_has_succeeded(deploy, earlier):
     said, _ = deploy(deployment("running"), deployment("failed"), earlier=earlier)
     assert ("shoal stack rollback s" in str(said.exception)) == (earlier == "succeeded")
+
+
+def test_a_line_that_goes_is_erased_and_earlier_output_stays(capsys, monkeypatch):
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    display = Display(quiet=False)
+    display.show({"web": Progress("waits"), "db": Progress("fails")})
+    display.show({"web": Progress("starts")})
+    assert capsys.readouterr().out.endswith("web: starts\n\033[J")
+    display.show({"web": Progress("converged")})
+    assert capsys.readouterr().out.startswith("\033[1A")
