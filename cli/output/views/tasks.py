@@ -55,7 +55,7 @@ def show_tasks(
     rows, above = [], ""
     for task in tasks:
         name = _slot_name(task, services, nodes)
-        shown = f" \\_ {name}" if name == above and not quiet else name
+        shown = f" \\_ {name}" if name == above and output.startswith("table") else name
         rows.append(_row(task, shown, nodes, down, no_trunc))
         above = name
     fmt.show(_HEADINGS, rows, tasks, quiet=quiet, output=output, whole=no_trunc)

@@ -69,3 +69,11 @@ def test_tasks_on_a_node_that_is_down_are_marked(
     show_tasks(Daemon(), tasks, quiet=False, output="table")
     lines = capsys.readouterr().out.splitlines()[1:]
     assert ["node is down" in line for line in lines] == [False, True, False]
+
+
+def test_a_template_gets_the_plain_name_of_an_earlier_task(capsys):
+    earlier = {"ID": "a", "ServiceID": "s", "Slot": 1, "CreatedAt": "", "Spec": {}}
+    earlier |= {"DesiredState": "shutdown", "Status": {"State": "failed", "Timestamp": ""}}
+    tasks = [earlier, earlier | {"ID": "b"}]
+    show_tasks(Daemon(), tasks, quiet=False, output="{{.Name}}", no_resolve=True)
+    assert capsys.readouterr().out == "s.1\ns.1\n"
