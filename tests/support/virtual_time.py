@@ -64,6 +64,6 @@ class _NeverWaits(selectors.DefaultSelector):
 
 def loop_factories(item: pytest.Item) -> Mapping[str, Callable[[], asyncio.AbstractEventLoop]]:
     """Return the event loops for tests in virtual time, for `pytest_asyncio_loop_factories`."""
-    if item.get_closest_marker("real_time"):
-        return {"real": asyncio.new_event_loop}
+    if marker := item.get_closest_marker("real_time"):
+        return {"real": marker.kwargs.get("loop", asyncio.new_event_loop)}
     return {"virtual": VirtualTimeLoop}

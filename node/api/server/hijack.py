@@ -33,6 +33,7 @@ STDIN_QUEUE = 4
 # After its client has disconnected, a process loses the rest of its input if it reads none for so
 # many seconds.
 UNREAD_S = 60.0
+_SOCKET_BUFFER_MAX = 16 << 20  # bytes; far more than Linux lets a socket hold by default
 
 
 class Duplex(Protocol):
@@ -98,8 +99,7 @@ class _Connection(asyncio.Protocol):
         if exc is not None and raw is not None and raw.family is socket.AF_UNIX:
             # A failed write closes the transport, although the kernel still holds input.
             with contextlib.suppress(OSError):
-                raw.shutdown(socket.SHUT_RD)
-                while data := os.read(raw.fileno(), 1 << 18):
+                if data := os.read(raw.fileno(), _SOCKET_BUFFER_MAX):
                     self.input.put_nowait(data)
         self.input.put_nowait(None)
         self._http.connection_lost(exc)

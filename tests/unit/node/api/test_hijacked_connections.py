@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import uvloop
 from aiohttp import ClientSession, UnixConnector, web
 
 from common.errors import Conflict
@@ -16,7 +17,8 @@ from node.api.server.hijack import attach_stream
 from node.api.server.route import API_VERSION_ASKED
 from node.api.server.streaming import frame
 
-pytestmark = pytest.mark.real_time
+# The daemon's loop: its transports and their sockets differ from those of asyncio.
+pytestmark = pytest.mark.real_time(loop=uvloop.new_event_loop)
 
 
 class UppercaseProcess:
