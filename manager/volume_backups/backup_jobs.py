@@ -77,7 +77,9 @@ class BackupJobs:
             case VolumeHome(service_id=id) if id in self._names:
                 self._dirty[id] = None
             case VolumeRecord() as record:
-                names = {user for copy in record.copies for user in copy.users}
+                # Files that are given up have no users any more.
+                before = event.old.copies if isinstance(event.old, VolumeRecord) else ()
+                names = {user for copy in (*before, *record.copies) for user in copy.users}
                 is_lost = record.is_outdated or any(copy.is_lost for copy in record.copies)
                 self._dirty |= {  # a service is no user yet while its first task waits
                     id: None for id, name in self._names.items() if is_lost or name.lower() in names

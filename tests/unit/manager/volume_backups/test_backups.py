@@ -32,6 +32,7 @@ from manager.store.store import View
 from manager.volume_backups.backup_jobs import BackupJobs
 from manager.volume_backups.backup_spec import restore_job
 from manager.volume_backups.before_commands import BeforeCommands
+from manager.volume_rules import changes
 from tests.support import build
 from tests.support.fake_agents import until
 from tests.support.memory_proposer import LoopClock, memory_store
@@ -142,6 +143,17 @@ async def test_a_backup_job_follows_its_service_and_ends_with_the_label(world: W
     await until(world.store, follows, "the backup is made on the new node")
     await world.update(service, labels={})
     await until(world.store, lambda view: not view.find(Service, name="db-backup"), "the job goes")
+
+
+async def test_a_forgotten_volume_gets_no_backups(world: World) -> None:
+    await world.services.create(backup_template())
+    service = await world.create("db", **database_settings())
+    await wait_for_job(world)
+    await world.update(service, mode=build.service(replicas=0).spec.mode)
+    await asyncio.sleep(60)
+    await world.store.update(lambda tx: changes.forget(tx, "data"))
+    await asyncio.sleep(10)
+    assert not world.store.view().find(Service, name="db-backup")
 
 
 async def test_a_service_has_no_backup_job_until_the_template_exists(world: World) -> None:
