@@ -71,7 +71,9 @@ class BackupJobs:
             case Task() as task:
                 old = event.old
                 if task.service_id in self._names and (
-                    not isinstance(old, Task) or old.node_id != task.node_id
+                    not isinstance(old, Task)
+                    or old.node_id != task.node_id
+                    or old.desired_state.to_run != task.desired_state.to_run
                 ):
                     self._dirty[task.service_id] = None
             case VolumeHome(service_id=id) if id in self._names:

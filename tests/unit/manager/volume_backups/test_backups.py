@@ -15,6 +15,7 @@ from common.ids import Ids
 from common.model.cluster import Cluster
 from common.model.extension_labels import DEPENDS_ON, NEAR, STACK
 from common.model.mounts import Mount
+from common.model.node import Node
 from common.model.service import (
     GlobalJob,
     ReplicatedJob,
@@ -154,6 +155,21 @@ async def test_a_forgotten_volume_gets_no_backups(world: World) -> None:
     await world.store.update(lambda tx: changes.forget(tx, "data"))
     await asyncio.sleep(10)
     assert not world.store.view().find(Service, name="db-backup")
+
+
+async def test_backups_end_on_a_node_that_a_global_service_has_left(world: World) -> None:
+    await world.services.create(backup_template())
+    await world.create(
+        "db", global_=True, constraints=["node.labels.db!=no"], **database_settings()
+    )
+    await asyncio.sleep(10)
+    node = world.store.view().get(Node, "n1")
+    assert node is not None
+    excluded = replace(node, spec=replace(node.spec, labels={"db": "no"}))
+    await world.store.update(lambda tx: tx.put(excluded))
+    await asyncio.sleep(3700)
+    made = await wait_for_job(world)
+    assert {task.node_id for task in world.tasks(made.id)} == {"n2", "n3"}
 
 
 async def test_a_service_has_no_backup_job_until_the_template_exists(world: World) -> None:
