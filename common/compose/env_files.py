@@ -1,7 +1,8 @@
 """Reads files that set variables: .env, and the files in `env_file` of a service."""
 
 import re
-from collections.abc import Iterator, Mapping
+from collections import ChainMap
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from common.compose.variables import substitute
@@ -27,14 +28,17 @@ class EnvFile(NamedTuple):
     notes: list[str]
 
 
-def parse(text: str, outside: Mapping[str, str]) -> EnvFile:
+def parse(
+    text: str, outside: Mapping[str, str], earlier: Mapping[str, str] | None = None
+) -> EnvFile:
     """Return the variables that a file with this `text` sets, by the rules of compose.
 
-    A value can use the variables in `outside`, which have priority, and variables from earlier
-    lines. A line with only NAME takes the value from `outside`, and is ignored if NAME is not set
-    there. Raises Invalid, with the number of the line.
+    A value can use the variables in `outside`, which have priority, those of earlier lines, and
+    those of `earlier` files. A line with only NAME takes the value from `outside`, and is ignored
+    if NAME is not set there. Raises Invalid, with the number of the line.
     """
     found: dict[str, str] = {}
+    known = ChainMap(dict(outside), found, dict(earlier or {}))
     notes: dict[str, None] = {}
     place, letters, line = 0, 0, 1
     while place < len(text):
@@ -54,7 +58,7 @@ def parse(text: str, outside: Mapping[str, str]) -> EnvFile:
             continue
         unset: list[str] = []
         try:
-            value, after, rest = _value(text, after, end, _Values(found, outside), unset)
+            value, after, rest = _value(text, after, end, known, unset)
         except Invalid as error:
             raise Invalid(f"line {start}: {error}") from error
         found[name] = value
@@ -69,22 +73,6 @@ def parse(text: str, outside: Mapping[str, str]) -> EnvFile:
         line += text.count("\n", place, after) + 1
         place = after + 1
     return EnvFile(found, list(notes))
-
-
-class _Values(Mapping[str, str]):
-    """Looks up variables in `outside`, and then in `found`, without copying these mappings."""
-
-    def __init__(self, found: Mapping[str, str], outside: Mapping[str, str]) -> None:
-        self._found, self._outside = found, outside
-
-    def __getitem__(self, name: str) -> str:
-        return self._outside[name] if name in self._outside else self._found[name]
-
-    def __iter__(self) -> Iterator[str]:
-        return iter({**self._found, **self._outside})
-
-    def __len__(self) -> int:
-        return len({**self._found, **self._outside})
 
 
 def _end_of_line(text: str, place: int) -> int:

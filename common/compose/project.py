@@ -186,7 +186,7 @@ class _Files:
         for path in paths:
             name = shown(path, self._directory)
             text = read_text(self._read_file, path, name)
-            found |= read_env(text, name, {**found, **outside}, self._problems)
+            found |= read_env(text, name, outside, self._problems, found)
         return {**found, **outside}
 
 
@@ -196,11 +196,15 @@ def shown(path: Path, directory: Path) -> str:
 
 
 def read_env(
-    text: str, file: str, outside: Mapping[str, str], problems: Problems
+    text: str,
+    file: str,
+    outside: Mapping[str, str],
+    problems: Problems,
+    earlier: Mapping[str, str] | None = None,
 ) -> dict[str, str]:
     """Return the variables that the text of `file` sets. Raises Invalid."""
     try:
-        found = env_files.parse(text, outside)
+        found = env_files.parse(text, outside, earlier)
     except Invalid as error:
         raise Invalid(f"{file}: {error}") from error
     for note in found.notes:

@@ -222,7 +222,9 @@ class _Stack:
     def _env(self, section: Section) -> list[str]:
         """Return the variables of `env_file` and `environment`. Later variables have priority."""
         present = self._project.environment
-        found: dict[str, str | None] = {}
+        own = section.assignments("environment")
+        outside = {name: value for name, value in own.items() if value is not None} | {**present}
+        found: dict[str, str] = {}
         for item, keys in section.items("env_file"):
             file = Section(
                 {"path": item} if isinstance(item, str) else item, keys, section.problems
@@ -236,14 +238,13 @@ class _Stack:
                 if is_raw:
                     found |= env_files.parse_raw(text, present)
                     continue
-                values = read_env(text, name, present, section.problems)
+                values = read_env(text, name, outside, section.problems, found)
                 self._compare(text, values, keys)
                 found |= values
             except Invalid as error:
                 if required is not False or not isinstance(error.__cause__, FileNotFoundError):
                     section.problems.add(keys, str(error) + unset_variable(item))
-        found |= section.assignments("environment")
-        return services.environment(section, found, present)
+        return services.environment(section, {**found, **own}, present)
 
     def _compare(self, text: str, values: Mapping[str, str], keys: Keys) -> None:
         """Add a note about env file variables that `docker stack deploy` would set differently."""

@@ -430,3 +430,14 @@ def test_the_merged_compose_file_keeps_texts_and_numbers(directory: Directory) -
     assert service["ports"] == [{"target": 80, "published": 3}]
     assert service["ulimits"] == {"nofile": {"soft": 1, "hard": 2}, "nproc": 3}
     assert tree["networks"]["default"] == {"internal": True, "labels": {"a": "1"}}
+
+
+def test_an_env_file_sees_earlier_ones_and_the_environment(directory: Directory) -> None:
+    text = "services: {a: {image: a, env_file: [one, two], environment: {E: e}}}"
+    directory.write({"c.yaml": text, "one": "A=1\nP=p", "two": "A=2\nB=$A-$P-$E"})
+    assert "B=2-p-e" in directory.stack()["Services"][0]["TaskTemplate"]["ContainerSpec"]["Env"]
+
+
+def test_a_later_env_file_of_the_project_uses_its_own_values(directory: Directory) -> None:
+    directory.write({"c.yaml": "", "one": "HOST=test\nDB=d", "two": "HOST=live\nURL=$HOST/$DB"})
+    assert directory.project("c.yaml", COMPOSE_ENV_FILES="one,two").environment["URL"] == "live/d"
