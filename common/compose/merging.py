@@ -285,9 +285,21 @@ def _extended(
         problems.add(keys, f"there is no service {base} in {file.name}")
         return own
     found = plain(_extended(others, base, load, file, problems, (*above, (here, name))))
-    # Keep the marks of `own`, because they also concern files that are merged later.
-    marked = {key: value for key, value in own.items() if isinstance(value, Override)}
-    return merged(found, own) | marked if isinstance(found, dict) else own
+    return with_marks(merged(found, own), own) if isinstance(found, dict) else own
+
+
+def with_marks(result: Tree, own: Tree) -> Tree:
+    """Return `result`, into which `own` was merged, with the marks of `own` put back.
+
+    !reset and !override also concern the files of earlier options -f, which are merged afterwards.
+    """
+    result = dict(result)
+    for key, value in own.items():
+        if isinstance(value, Override):
+            result[key] = value
+        elif isinstance(value, dict):
+            result[key] = with_marks(result[key], value)
+    return result
 
 
 def check_same_definitions(included: Tree, tree: Tree, problems: Problems) -> None:

@@ -265,12 +265,12 @@ class _Loader:
             for wish, keys in wishes.items("include")
         ]
         if not included:
-            return tree  # keep marks such as !reset for the merge with earlier files
+            return tree
         result: Tree = {}
         for part in (*included, tree):
             merging.check_same_definitions(result, part, self._problems)
             result = merging.merged(result, part)
-        return result
+        return merging.with_marks(result, tree)
 
     def _normal(self, file: Path, directory: Path) -> list[Tree]:
         if (file, directory) not in self._known:

@@ -441,3 +441,26 @@ def test_an_env_file_sees_earlier_ones_and_the_environment(directory: Directory)
 def test_a_later_env_file_of_the_project_uses_its_own_values(directory: Directory) -> None:
     directory.write({"c.yaml": "", "one": "HOST=test\nDB=d", "two": "HOST=live\nURL=$HOST/$DB"})
     assert directory.project("c.yaml", COMPOSE_ENV_FILES="one,two").environment["URL"] == "live/d"
+
+
+@pytest.mark.parametrize(
+    ("top", "own"), [("include: [o.yaml]", ""), ("", "extends: {file: o.yaml, service: o}")]
+)
+def test_marks_apply_beside_include_and_extends(directory: Directory, top: str, own: str) -> None:
+    directory.write(
+        {
+            "c.yaml": "services: {a: {image: a, ports: ['1:1'], environment: {DEBUG: 1}}}",
+            "o.yaml": "services: {o: {image: a}}",
+            "d.yaml": f"""
+                {top}
+                services:
+                  a:
+                    {own}
+                    ports: !override ['2:2']
+                    environment:
+                      DEBUG: !reset null
+            """,
+        }
+    )
+    service = directory.project("c.yaml", "d.yaml").tree["services"]["a"]
+    assert service == {"image": "a", "ports": ["2:2"], "environment": {}}
