@@ -23,7 +23,7 @@ Load = Callable[[Path], Tree]  # reads another file, and returns it as `normal` 
 _ASSIGNMENTS = ("environment", "labels", "annotations", "sysctls")
 # Keys whose lists are replaced, not joined, because a command is one value
 _REPLACED = frozenset({"command", "entrypoint", "test"})
-_BY_TARGET = frozenset({"volumes", "secrets", "configs", "devices"})
+_BY_TARGET = frozenset({"volumes", "secrets", "configs", "devices", "tmpfs"})
 _LISTS = ("dns", "dns_search", "tmpfs")  # keys whose value is a list or a single text
 _FILES = frozenset({"secrets", "configs"})  # sections with objects whose `file` is a path
 
@@ -61,6 +61,12 @@ def _normal(tree: Tree, directory: Directory) -> Tree:
             name: _service(service, directory) if isinstance(service, dict) else service
             for name, service in services.items()
         }
+    for kind in ("networks", "volumes", *_FILES):
+        if isinstance(objects := tree.get(kind), dict):
+            tree[kind] = {
+                name: _with_mappings(each, ("labels",)) if isinstance(each, dict) else each
+                for name, each in objects.items()
+            }
     for kind in _FILES:
         if isinstance(files := tree.get(kind), dict):
             tree[kind] = {name: _with_path(file, "file", directory) for name, file in files.items()}
@@ -199,8 +205,8 @@ def merged(old: Any, new: Any, name: str = "") -> Any:
         if name == "ports":
             return ports.merged(old, plain(new))
         if name in _BY_TARGET:
-            taken = {target(item) for item in new}
-            return [item for item in old if target(item) not in taken] + plain(new)
+            taken = {_target(item, name) for item in new}
+            return [item for item in old if _target(item, name) not in taken] + plain(new)
         known = set(map(repr, old))
         return old + [item for item in new if repr(item) not in known]
     return plain(new)
@@ -225,14 +231,16 @@ def plain(value: Any) -> Any:
             return value
 
 
-def target(item: Any) -> str:
-    """Return the path or file name that a volume, secret, config or device has in the container."""
+def _target(item: Any, kind: str) -> str:
+    """Return the path or file name that a mount, secret, config or device has in the container."""
     if isinstance(item, dict):
         # A request for GPUs has neither target nor source, so it is only equal to itself.
         path = item.get("target") or item.get("source") or item
     else:
         parts = str(item).split(":")
-        path = parts[1] if len(parts) > 1 else parts[0]
+        path = parts[1] if len(parts) > 1 and kind != "tmpfs" else parts[0]
+    if kind == "secrets":
+        path = os.path.join("/run/secrets", str(path))
     return str(path).strip("/")  # paths of configs can lack the leading slash
 
 

@@ -464,3 +464,25 @@ def test_marks_apply_beside_include_and_extends(directory: Directory, top: str, 
     )
     service = directory.project("c.yaml", "d.yaml").tree["services"]["a"]
     assert service == {"image": "a", "ports": ["2:2"], "environment": {}}
+
+
+def test_values_in_different_forms_are_merged(directory: Directory) -> None:
+    directory.write(
+        {
+            "c.yaml": """
+                services: {a: {tmpfs: ['/t:size=1m', '/u:size=2m'], secrets: [key]}}
+                volumes: {data: {labels: [a=b]}}
+            """,
+            "d.yaml": """
+                services:
+                  a: {tmpfs: '/t:size=2m', secrets: [{source: live, target: /run/secrets/key}]}
+                volumes: {data: {labels: {c: d}}}
+            """,
+        }
+    )
+    tree = directory.project("c.yaml", "d.yaml").tree
+    assert tree["volumes"]["data"]["labels"] == {"a": "b", "c": "d"}
+    assert tree["services"]["a"] == {
+        "tmpfs": ["/u:size=2m", "/t:size=2m"],
+        "secrets": [{"source": "live", "target": "/run/secrets/key"}],
+    }
