@@ -273,12 +273,20 @@ class _Loader:
         return merging.with_marks(result, tree)
 
     def _normal(self, file: Path, directory: Path) -> list[Tree]:
+        def resolved(text: str, keys: Keys) -> str:
+            text = self._filled(text, keys)
+            if file.parent != directory and keys[2:] == ("extends", "file"):
+                # A file that is not there is looked for beside `file`, as up to release 0.3.0.
+                path = _absolute(directory, text)
+                return str(path) if self._files.exists(path) else text
+            return text
+
         if (file, directory) not in self._known:
             seen_from = Directory(
                 directory, self.environment.get("HOME", ""), self._files.are_on_disk
             )
             self._known[file, directory] = [
-                merging.normal(document.texts(tree, self._filled), seen_from)
+                merging.normal(document.texts(tree, resolved), seen_from)
                 for tree in self._files.documents(file)
             ]
         return self._known[file, directory]

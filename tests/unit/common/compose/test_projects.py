@@ -486,3 +486,15 @@ def test_values_in_different_forms_are_merged(directory: Directory) -> None:
         "tmpfs": ["/u:size=2m", "/t:size=2m"],
         "secrets": [{"source": "live", "target": "/run/secrets/key"}],
     }
+
+
+@pytest.mark.parametrize("base", ["base.yaml", "live/base.yaml"])
+def test_an_override_in_a_subdirectory_finds_its_base(directory: Directory, base: str) -> None:
+    directory.write(
+        {
+            "c.yaml": "services: {a: {image: a}}",
+            "live/d.yaml": "services: {a: {extends: {file: base.yaml, service: b}}}",
+            base: "services: {b: {user: u}}",
+        }
+    )
+    assert directory.project("c.yaml", "live/d.yaml").tree["services"]["a"]["user"] == "u"
