@@ -47,7 +47,8 @@ class Project(msgspec.Struct, frozen=True):
     @property
     def profiles(self) -> list[str]:
         """Return the profiles in the variable COMPOSE_PROFILES."""
-        return [*filter(None, self.environment.get("COMPOSE_PROFILES", "").split(","))]
+        names = self.environment.get("COMPOSE_PROFILES", "").split(",")
+        return [*filter(None, map(str.strip, names))]
 
 
 class Request(msgspec.Struct, frozen=True):

@@ -498,3 +498,8 @@ def test_an_override_in_a_subdirectory_finds_its_base(directory: Directory, base
         }
     )
     assert directory.project("c.yaml", "live/d.yaml").tree["services"]["a"]["user"] == "u"
+
+
+def test_spaces_between_profiles_are_ignored(directory: Directory) -> None:
+    directory.write({"c.yaml": "", ".env": "COMPOSE_PROFILES=web, jobs"})
+    assert directory.project("c.yaml").profiles == ["web", "jobs"]
