@@ -8,7 +8,7 @@ from common.compose import builds, document, env_files, merging, services
 from common.compose.containers import Spec, compact, mounts
 from common.compose.decode_text import read_text
 from common.compose.document import unset_variable
-from common.compose.problems import Keys
+from common.compose.problems import Keys, Problems
 from common.compose.project import Project, active_services, read_env, shown
 from common.compose.section import Section
 from common.compose.start_order import start_order
@@ -87,6 +87,8 @@ class _Stack:
         self._always_built = {key for key, entry in chosen.items() if _is_always_built(entry)}
         obeyed = {key: chosen[key] | {"pull_policy": None} for key in self._always_built}
         self._services = Section(chosen | obeyed, ("services",), project.problems)
+        # The services of all profiles. Mistakes in what is not deployed are not reported.
+        self._unchecked = Section(project.tree, (), Problems()).sections("services")
         self._volumes = {
             key: _volume(section, self._real_name(key, section), name)
             for key, section in top.sections("volumes").items()
@@ -99,7 +101,8 @@ class _Stack:
         files = {kind: self._files(kind) for kind in ("secrets", "configs")}
         sections = {name: self._services.section(name) for name in self._services.names()}
         order = start_order(sections)
-        for_builds = self._read_builds(sections, files["secrets"], is_asked)
+        self._read_builds(sections, files["secrets"], is_asked)
+        for_builds = _build_secrets(self._unchecked.values())
         made = [
             self._service(name, section, order[name], files) for name, section in sections.items()
         ]
@@ -133,14 +136,13 @@ class _Stack:
         sections: Mapping[str, Section],
         secrets: Mapping[str, tuple[str, Spec | None]],
         is_asked: Callable[[str], bool],
-    ) -> set[str]:
-        """Fill `builds`, and return the keys of the secrets that they use."""
+    ) -> None:
+        """Fill `builds`."""
         data = {
             key: base64.b64decode(file.get("Data", ""))
             for key, (_, file) in secrets.items()
             if file is not None and "Driver" not in file
         }
-        keys: set[str] = set()
         variables, pulled = self._project.environment, dict[str, str]()
         builders: dict[str, list[str]] = {}  # the services that build an image, by its full name
         for name, section in sections.items():
@@ -152,7 +154,6 @@ class _Stack:
                 pulled[name] = why
                 continue
             self.builds[full] = builds.read(section, variables, data)
-            keys.update(builds.secret_keys(section).values())
             for each in [image] if image else self._default_images(name):
                 builders.setdefault(builds.full_name(each), []).append(name)
         for name, section in sections.items():
@@ -168,7 +169,6 @@ class _Stack:
             elif name in pulled:
                 why = f"as {pulled[name]}; nodes get {image}, whatever your sources are"
                 section.note("build", f"is not built without --build, {why}")
-        return keys
 
     def _default_images(self, service: str) -> set[str]:
         """Return the names that versions of Compose give to a build without `image`."""
@@ -385,6 +385,11 @@ class _Stack:
             why = f"is larger than {most} bytes, the limit for {kind}"
             section.bad(given[0], f"{why}; put large files into an image or a volume")
         return b""
+
+
+def _build_secrets(sections: Iterable[Section]) -> set[str]:
+    """Return the keys of the secrets under `build` of these services, built or not."""
+    return {key for section in sections for key in builds.secret_keys(section).values()}
 
 
 def _is_always_built(service: object) -> bool:

@@ -503,3 +503,12 @@ def test_an_override_in_a_subdirectory_finds_its_base(directory: Directory, base
 def test_spaces_between_profiles_are_ignored(directory: Directory) -> None:
     directory.write({"c.yaml": "", ".env": "COMPOSE_PROFILES=web, jobs"})
     assert directory.project("c.yaml").profiles == ["web", "jobs"]
+
+
+def test_the_build_secret_of_a_pulled_image_is_not_sent(directory: Directory) -> None:
+    text = """
+        services: {a: {image: example.com/a, build: {secrets: [token]}}}
+        secrets: {token: {environment: TOKEN}}
+    """
+    directory.write({"c.yaml": text})
+    assert directory.stack(TOKEN="t")["Secrets"] == []
