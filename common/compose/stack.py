@@ -331,7 +331,11 @@ class _Stack:
         The spec is None for external secrets and configs.
         """
         found: dict[str, tuple[str, Spec | None]] = {}
+        active = [self._unchecked[name] for name in self._services.names()]
+        of_other_profiles = _sources(self._unchecked.values(), kind) - _sources(active, kind)
         for key, section in self._top.sections(kind).items():
+            if key in of_other_profiles and self._lacks_data(section):
+                continue
             name = self._real_name(key, section)
             if _is_external(section):
                 _leave_out(section)
@@ -354,6 +358,13 @@ class _Stack:
             section.report_unknown_keys()
             found[key] = (name, compact(spec))
         return found
+
+    def _lacks_data(self, section: Section) -> bool:
+        """Whether the file or variable of a secret or config is missing."""
+        if "file" in section:
+            return not self._exists(Path(section.text("file")))
+        variables = self._project.environment
+        return "environment" in section and section.text("environment") not in variables
 
     def _data(self, kind: str, section: Section, driver: str) -> bytes:
         """Return the data of a secret or config, or nothing if a `driver` provides it."""
@@ -390,6 +401,15 @@ class _Stack:
 def _build_secrets(sections: Iterable[Section]) -> set[str]:
     """Return the keys of the secrets under `build` of these services, built or not."""
     return {key for section in sections for key in builds.secret_keys(section).values()}
+
+
+def _sources(sections: Collection[Section], kind: str) -> set[str]:
+    """Return the keys of the secrets or configs that these services or their builds name."""
+    return {
+        str(item.get("source") if isinstance(item, dict) else item)
+        for section in sections
+        for item, _ in section.items(kind)
+    } | (_build_secrets(sections) if kind == "secrets" else set())
 
 
 def _is_always_built(service: object) -> bool:

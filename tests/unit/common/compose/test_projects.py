@@ -512,3 +512,12 @@ def test_the_build_secret_of_a_pulled_image_is_not_sent(directory: Directory) ->
     """
     directory.write({"c.yaml": text})
     assert directory.stack(TOKEN="t")["Secrets"] == []
+
+
+@pytest.mark.parametrize("source", ["file: missing", "environment: MISSING"])
+def test_a_secret_of_another_profile_may_be_missing(directory: Directory, source: str) -> None:
+    services = "services: {a: {image: a}, b: {image: b, profiles: [dev], secrets: [key]}}"
+    directory.write({"c.yaml": f"{services}\nsecrets: {{key: {{{source}}}}}"})
+    assert directory.stack()["Secrets"] == []
+    with pytest.raises(Invalid, match=r"secrets\.key"):
+        directory.stack(profiles=("dev",))
