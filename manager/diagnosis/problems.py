@@ -13,7 +13,7 @@ from common.model.node import HAS_COPY, Node, NodeState, Role
 from common.model.remedy import OR, Part, Words, command, parts_of, program
 from common.model.service import Service
 from common.model.stack_run import is_run
-from common.model.task import Task
+from common.model.task import Task, TaskState
 from common.problem_order import causes_first
 from manager.api.manager_status import ManagerInfo
 from manager.api.services import ServiceStatus, status_of
@@ -31,6 +31,7 @@ from manager.diagnosis.survey import Survey
 from manager.diagnosis.task_advice import advice_for, waits
 from manager.history.timeline import TimelineEntry
 from manager.orchestrator import dependencies
+from manager.orchestrator.global_services import takes_new
 from manager.orchestrator.reconcile_state import ServiceContext, TaskPlan, has_exited
 from manager.orchestrator.restart import may_restart
 from manager.specs import unnamed_volumes
@@ -322,6 +323,9 @@ def _of_service(
             yield _of_volumes(service, finding)
     for loss in unnamed_volumes.of_tasks(service.spec, tasks):
         yield _advised(service, loss.text, Advice((loss.reason,), (loss.remedy,)), None, "warning")
+    if service.spec.mode.global_ is not None and status.desired_tasks:
+        desired = status.desired_tasks + _abandoned(view, service, tasks)
+        status = msgspec.structs.replace(status, desired_tasks=desired)
     running, wanted = status.running_tasks, status.desired_tasks
     if service.spec.mode.is_job:
         for found in job_advice.findings(survey, service, tasks, explained):
@@ -336,6 +340,19 @@ def _of_service(
     elif state and not explained and (stuck := update_advice.stuck(survey, service, tasks)):
         what = "rollback" if state.state == "rollback_started" else "update"
         yield _advised(service, f"its {what} waits", stuck, state.started_at)
+
+
+def _abandoned(view: View, service: Service, tasks: Sequence[Task]) -> int:
+    """Count the nodes whose failed task of a global service is not replaced.
+
+    As in Docker, the service's status leaves them out of the desired tasks.
+    """
+    return sum(
+        takes_new(service.spec, node)
+        for slot in TaskPlan(tasks).slots().values()
+        if not slot.active and slot.latest.status.state in (TaskState.FAILED, TaskState.REJECTED)
+        if (node := view.get(Node, slot.latest.node_id)) is not None
+    )
 
 
 def _advised(

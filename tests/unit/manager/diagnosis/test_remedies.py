@@ -293,6 +293,15 @@ SITUATIONS = {
         "start it again",
         1,
     ),
+    "global service without attempts on one node": (
+        [
+            fails("task: non-zero exit (1)", lambda task: task.node_id == "m2"),
+            f"{WEB} --mode global --restart-max-attempts 1 web:1",
+            CURED,
+        ],
+        "2 of 3 tasks running | the last task that failed, on m2",
+        1,
+    ),
     "global update that its old task blocks": (
         [
             f"{WEB} --mode global --reserve-cpu 3 --update-order start-first web:1",
@@ -523,3 +532,9 @@ async def test_why_takes_a_service_a_stack_or_a_node(cluster):
     assert "api" not in (await cluster.run("why shop")).stdout
     unknown = await cluster.attempt("why nix")
     assert "no service, stack or node nix" in str(unknown.exception)
+
+
+async def test_a_global_service_lacks_no_task_on_a_drained_node(cluster):
+    await cause(cluster, SITUATIONS["global service without attempts on one node"][0])
+    await cluster.run("node update --availability drain m2")
+    assert await cluster.problems() == []
