@@ -11,6 +11,7 @@ from manager.store.view import View
 WAIT_S = 60.0  # without a health check, a task runs before its program listens
 SILENCE_S = 10.0  # no answer at all is no error: the leader may not be able to reach a proxy
 PAUSE_S = 0.25
+_REFUSALS = (routes.NO_TASK, routes.NO_ROUTE)
 
 
 class RouteChecks:
@@ -58,11 +59,11 @@ class RouteChecks:
             failed = [
                 one
                 for one in left
-                if not one.proxies or answers.get((one.service_id, one.port)) == routes.NO_TASK
+                if not one.proxies or answers.get((one.service_id, one.port)) in _REFUSALS
             ]
             if not left or clock() - start >= (WAIT_S if failed else SILENCE_S):
                 if id in self._errors:
-                    self._errors[id] = _reason(failed[0]) if failed else ""
+                    self._errors[id] = _reason(answers, failed[0]) if failed else ""
                 return
             await asyncio.sleep(PAUSE_S)
 
@@ -77,9 +78,11 @@ def _works(answers: dict[tuple[str, int], str], route: RouteStatus) -> bool:
     return answers.get((route.service_id, route.port)) in ("http", "https")
 
 
-def _reason(route: RouteStatus) -> str:
+def _reason(answers: dict[tuple[str, int], str], route: RouteStatus) -> str:
     why = f"the proxy cannot connect to port {route.port} of the tasks"
     about = route.service
     if not route.proxies:
         why, about = "no proxy runs", routes.PROXY
+    elif answers[route.service_id, route.port] == routes.NO_ROUTE:
+        why = "the proxy has not loaded it"
     return f"route {route.name} does not answer: {why}; see: shoal why {about}"

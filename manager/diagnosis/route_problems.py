@@ -65,10 +65,19 @@ def route_problems(view: View, found: Iterable[RouteStatus]) -> Iterator[Problem
 
 def _cause(view: View, service: Service, route: RouteStatus) -> tuple[str, Words] | None:
     """Return the reason why `route` does not answer, and the remedy; or None."""
-    if proxy_service.find(view) is None:
+    if (proxy := proxy_service.find(view)) is None:
         return f"service {routes.PROXY} was removed", "create it again: " + update(service)
     if not route.proxies:
         return "no proxy runs on any node", "see why: " + command("why", routes.PROXY)
+    if route.answer == routes.NO_ROUTE:
+        return (
+            "its tasks run, but the proxy has not loaded the route",
+            "see the proxy's log: "
+            + command("service", "logs", routes.PROXY)
+            + OR
+            + "replace the proxy's tasks: "
+            + update(proxy, "--force"),
+        )
     if route.answer == routes.NO_TASK:
         return (
             f"its tasks run, but the proxy cannot connect to their port {route.port}",

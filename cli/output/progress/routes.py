@@ -9,12 +9,13 @@ import click
 from cli.daemon.client import Client
 from cli.daemon.errors import CliError
 from cli.output import format as fmt
-from common.model.routes import NO_RESPONSE, NO_TASK, PROXY
+from common.model.routes import NO_RESPONSE, NO_ROUTE, NO_TASK, PROXY
 
 WAIT_S = 60.0  # without a health check, a task runs before its program listens
 SILENCE_S = 10.0  # no answer at all is no error: the leader may not be able to reach a proxy
 POLL_S = 0.25
 _SCHEMES = ("http", "https")
+_REFUSALS = (NO_TASK, NO_ROUTE)
 
 Shown = dict[str, Any]
 
@@ -38,7 +39,7 @@ def check_routes(client: Client, stack: str, timeout_s: float) -> list[Shown]:
         answers |= {one["Name"]: one["Answer"] for one in found if one["Answer"]}
         found = _with_answers(found, answers)
         silent = [one for one in found if one["Tasks"] and one["Answer"] not in _SCHEMES]
-        failed = [one for one in silent if not one["Proxies"] or one["Answer"] == NO_TASK]
+        failed = [one for one in silent if not one["Proxies"] or one["Answer"] in _REFUSALS]
         is_late = time.monotonic() - start >= min(timeout_s, WAIT_S if failed else SILENCE_S)
         if is_late and failed:
             raise CliError(f"route {failed[0]['Name']} does not answer: {_reason(failed[0])}")
@@ -81,6 +82,8 @@ def _warn_of_failed_proxies(client: Client) -> None:
 def _reason(route: Shown) -> str:
     if not route["Proxies"]:
         return f"no proxy runs; see: shoal why {PROXY}"
+    if route["Answer"] == NO_ROUTE:
+        return f"the proxy has not loaded it; see: shoal why {route['Service']}"
     return (
         f"the proxy cannot connect to port {route['Port']} of the tasks; see: shoal why "
         f"{route['Service']}"

@@ -1,5 +1,6 @@
 """Deploys routes, good and bad ones. A refusal must leave the store as it was."""
 
+import asyncio
 import re
 
 import pytest
@@ -19,6 +20,7 @@ from common.model.stack import StackSpec
 from common.model.task import ContainerSpec, PortConfig
 from lab.routes import certificate
 from manager.certificates.hosts import routed_hosts
+from manager.deployments import route_checks
 from manager.diagnosis.route_problems import route_problems
 from manager.routes.listing import all_routes
 from manager.routes.status import statuses
@@ -232,3 +234,28 @@ async def test_start_first_is_the_default_unless_tasks_would_share_files(world: 
     assert [one is not None and one.order == "start-first" for one in configs] == [1, 0, 0]
     again = await world.api.stacks.deploy(StackSpec(name="s", services=wanted))
     assert {part.action for part in again} == {"keep"}
+
+
+async def test_a_route_that_the_proxy_lacks_is_an_error(world: World) -> None:
+    await world.api.services.create(routed("web", "a.test:80"))
+    view = world.store.view()
+    unknown = replace(*statuses(view, all_routes(view)), proxies=1, answer="no-route")
+    [problem] = route_problems(view, [unknown])
+    assert (problem.severity, problem.text) == ("error", "does not answer at a.test")
+
+
+async def test_a_route_that_the_proxy_lacks_fails_a_deployment(world: World, monkeypatch) -> None:
+    await world.api.services.create(routed("web", "a.test:80"))
+    view = world.store.view()
+    route = replace(*statuses(view, all_routes(view)), proxies=1, tasks=1)
+
+    async def tried(*_):
+        return [replace(route, answer="no-route")]
+
+    monkeypatch.setattr(route_checks, "statuses", lambda *_: [route])
+    monkeypatch.setattr(route_checks, "tried", tried)
+    checks = route_checks.RouteChecks(world.store, "")
+    assert checks.error("id", "") is None
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(checks.run(), route_checks.WAIT_S + 1)
+    assert "the proxy has not loaded it" in checks.error("id", "")
