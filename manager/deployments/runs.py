@@ -3,6 +3,7 @@
 Does no I/O. The job has no homes of its own. A constraint keeps it where the service's files are.
 """
 
+import re
 from collections.abc import Iterator
 
 from msgspec.structs import replace
@@ -39,6 +40,9 @@ from manager.volume_rules.nodes import fits, name_of, obstacle, was_on_node
 
 RUNS = "0.4.0"  # first release whose managers remove runs, and whose nodes wait for their clients
 _NAME_MAX = 63
+_QUOTED = r'"(?:[^"\\]|\\.)*+"?|`[^`]*+`?'
+_ACTION = re.compile(r"\{\{.*?(?:\}\}|\Z)", re.DOTALL)
+_IDENTITY = re.compile(_QUOTED + r"|(?<![\w)])\$?\.Service\.(Name|ID)\b")
 # Other labels could give the job requests, schedules, backups or dependencies.
 _LABELS = (labels.STACK, labels.DEVICES, labels.PRIVILEGED, labels.API, labels.API_STACKS)
 
@@ -61,10 +65,11 @@ def run_spec(view: View, service: Service, config: RunConfig, id: str) -> Servic
     task = service.spec.task_template
     if task.container_spec is None:
         raise NotSupported(f"service {service.spec.name} has no containers")
-    container, nodes = _container(task.container_spec, config), _nodes(view, service)
+    own, nodes = task.container_spec, _nodes(view, service)
     if local_volumes.has_local_data(task):
         nodes = nodes[:1]
-        container = replace(container, mounts=_filled(service, nodes[0], id))
+        own = replace(own, mounts=_filled(service, nodes[0], id))
+    container = _container(_named_as(service, own), config)
     _check_not_twice(view, service, container, nodes)
     placement = task.placement or Placement()
     where = placement.constraints
@@ -91,6 +96,27 @@ def run_spec(view: View, service: Service, config: RunConfig, id: str) -> Servic
             log_driver=LogDriver(name="none"),
         ),
     )
+
+
+def _named_as(service: Service, own: ContainerSpec) -> ContainerSpec:
+    """Put the name and id of `service` into templates. A node would fill in those of the job."""
+    values = {"Name": f'"{service.spec.name}"', "ID": f'"{service.id}"'}
+
+    def in_action(action: re.Match[str]) -> str:
+        return _IDENTITY.sub(lambda word: values.get(word[1], word[0]), action[0])
+
+    def named(text: str) -> str:
+        return _ACTION.sub(in_action, text)
+
+    def in_mount(mount: Mount) -> Mount:
+        options = mount.volume_options
+        if options is not None and (driver := options.driver_config) is not None:
+            filled = {key: named(value) for key, value in driver.options.items()}
+            options = replace(options, driver_config=replace(driver, options=filled))
+        source, target = named(mount.source), named(mount.target)
+        return replace(mount, source=source, target=target, volume_options=options)
+
+    return replace(own, env=tuple(map(named, own.env)), mounts=tuple(map(in_mount, own.mounts)))
 
 
 def _container(own: ContainerSpec, config: RunConfig) -> ContainerSpec:

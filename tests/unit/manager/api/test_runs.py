@@ -1,5 +1,6 @@
 """Tests what a run takes from its service, where it runs, and when it is refused."""
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -11,6 +12,7 @@ from common.model.node import EngineDescription, NodeState, VolumeInventory
 from common.model.service import Service
 from common.model.stack_run import RunConfig
 from common.model.task import ContainerSpec, NetworkAttachmentConfig, TaskState
+from common.model.task_template import context, expand
 from common.model.volume import VolumeHome
 from manager.api import validate
 from manager.api.runs import put_run
@@ -181,3 +183,22 @@ async def test_only_services_of_the_stack_are_run_and_users_cannot_forge_a_run()
             await run(store, name=name)
     with pytest.raises(Invalid, match="only for the jobs of"):
         validate.service(job.spec)
+
+
+async def test_the_templates_of_a_run_name_its_service():
+    driver = {"Name": "local", "Options": {"device": ":/nfs/{{.Service.Name}}"}}
+    mount = {"Type": "volume", "Source": "data", "Target": "/{{ .Service.Name }}"}
+    mount = msgspec.convert(mount | {"VolumeOptions": {"DriverConfig": driver}}, Mount)
+    env = ('A=.Service.Name {{join "-" .Service.ID ".Service.Name" .Node.ID}}',)
+    spec = ContainerSpec(image="db:1", mounts=(mount,), env=env)
+    db = build.service("shop_db", labels={STACK: "shop"}, container_spec=spec)
+    job = await run(await stored(node("a"), db), "ls", env=("B={{.Service.Name}}",))
+    made = job.spec.task_template.container_spec
+    [mount], names = made.mounts, context(build.task(job, node="a"), node("a").description)
+    texts = (*made.env, mount.target, mount.volume_options.driver_config.options["device"])
+    assert [expand(text, names) for text in texts] == [
+        f"A=.Service.Name {db.id}-.Service.Name-a",
+        "B={{.Service.Name}}",
+        "/shop_db",
+        ":/nfs/shop_db",
+    ]
