@@ -133,11 +133,12 @@ def for_dependencies(view: View, service: Service) -> Advice:
 
 
 def _is_stuck(view: View, service: Service) -> bool:
-    """Whether tasks of `service` fail, or have no place. Waiting for a service does not count."""
+    """Whether tasks of `service` fail, do not listen, or have no place. Dependencies aside."""
     tasks = view.find(Task, service_id=service.id)
     return last_ended(view, service, tasks) is not None or any(
-        waits(task) and task.status.err and not task.waits_for and not task.status.state.has_node
+        task.status.message == port_wait.OVERDUE or not task.status.state.has_node
         for task in tasks
+        if waits(task) and task.status.err and not task.waits_for
     )
 
 

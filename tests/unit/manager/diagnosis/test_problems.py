@@ -5,6 +5,7 @@ import datetime as dt
 import pytest
 from msgspec.structs import replace
 
+from common.model import port_wait
 from common.model.node import NodeState, Role
 from common.model.service import UpdateStatus
 from common.model.task import RestartPolicy, TaskState, TaskStatus
@@ -223,3 +224,16 @@ def test_the_advice_fits_the_error_that_a_node_reports(error, advice):
     web = build.service("web")
     task = build.task(web, status=TaskStatus(state=TaskState.FAILED, err=error))
     assert advice in str(ways_out(web, task, "m1"))
+
+
+async def test_an_update_is_stuck_behind_a_service_that_does_not_listen():
+    api, web = (
+        build.service("api"),
+        build.service("web", labels={"shoal.depends_on": "api:healthy"}),
+    )
+    web = replace(web, update_status=UpdateStatus(state="updating"))
+    closed = TaskStatus(state=TaskState.STARTING, message=port_wait.OVERDUE, err="port is closed")
+    deaf = build.task(api, node="m1", status=closed)
+    old = build.task(web, node="m1", state=TaskState.RUNNING)
+    found = await problems(build.node("m1"), api, web, deaf, old)
+    assert [one.text for one in found] == ["0 of 1 task running", "its update waits"]
