@@ -29,7 +29,9 @@ from manager.diagnosis.problems import (
     service_problems,
 )
 from manager.diagnosis.survey import Survey
+from manager.diagnosis.task_advice import waits
 from manager.history.timeline import TimelineEntry
+from manager.orchestrator.update import is_under_way
 from manager.specs import local_volumes
 from manager.specs.sight import stack_of_service
 from manager.store.store import Event
@@ -107,6 +109,7 @@ class Overview:
         # The problems that the console shows now; None before the first update
         self._shown: tuple[Problem, ...] | None = None
         self._volumes: set[str] = set()  # names of volumes whose services are concerned, too
+        self._waiting: set[str] = set()  # ids of services whose wait others can make a problem
         self._is_new = True
         self._trying_routes = False
         self._down: set[str] = set()  # ids of the nodes that were down at the last update
@@ -160,6 +163,8 @@ class Overview:
             for problem in own
             if problem.kind == "service" and (problem.tried or changed[Node] or changed[Service])
         }
+        if changed[Node] or changed[Service]:
+            failing |= self._waiting
         of_services, of_nodes = _tasks_of(view, changed[Service] | failing, changed[Node])
         for number, id in enumerate(sorted(of_services)):
             if number % STEP == 0:
@@ -196,9 +201,12 @@ class Overview:
         """Find the problems of a service, and return its row, or [] if the service was removed."""
         view = survey.view
         service = view.get(Service, id)
+        self._waiting.discard(id)
         if service is None or service.pending_delete:
             self._problems.pop(id, None)
             return []
+        if is_under_way(service) or any(map(waits, tasks)):
+            self._waiting.add(id)
         tasks.sort(key=attrgetter("created_at", "id"))  # as `find` does
         status = status_of(service, tasks, self._down)
         self._problems[id] = tuple(service_problems(survey, service, tasks, status, history))

@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from common.model.node import NodeState
+from common.model.service import UpdateStatus
 from common.model.task import TaskState
 from manager.diagnosis.overview import KINDS, Overview
 from manager.history.timeline import TimelineEntry
@@ -98,3 +99,12 @@ async def test_a_lost_node_changes_the_rows_of_its_services(update_after):
 async def test_a_row_says_whether_its_service_depends_on_the_proxy(update_after) -> None:
     changes = await update_after(build.service("site", labels={"shoal.route": "a.test:80"}))
     assert {row.name: row.routed for row in changes.services} == {"web": False, "site": True}
+
+
+async def test_a_waiting_update_becomes_a_problem_when_its_dependency_fails(update_after):
+    db, web = build.service("db"), build.service("web", labels={"shoal.depends_on": "db:healthy"})
+    web = replace(web, update_status=UpdateStatus(state="updating"))
+    first = await update_after(db, web, build.task(db, node="m1", state=TaskState.STARTING))
+    assert [problem.name for problem in first.problems] == ["db"]
+    then = await update_after(build.task(db, node="m1", state=TaskState.FAILED))
+    assert [problem.name for problem in then.problems] == ["db", "web"]
