@@ -83,22 +83,22 @@ class ClusterNetworks:
     async def repair(self) -> None:
         """Make the kernel's state right again, if it is damaged."""
         if self._machine.damaged:
-            await self._converge("configure the cluster's networks on this node")
+            await self._converge("configure the cluster's networks on this node", repair=True)
 
-    async def _converge(self, what: str) -> None:
-        """Make the kernel and the disk match the wanted membership, and repair any damage.
+    async def _converge(self, what: str, *, repair: bool = False) -> None:
+        """Make the kernel and the disk match the wanted membership; with `repair`, in every part.
 
         Raises Unavailable, which says that the node cannot do `what`. The next change of the
         endpoint table, or the next comparison with the kernel, then tries again.
         """
         machine, member = self._machine, self._wanted
         is_new = not machine.is_set_up_for(member)
-        self._counts.repairs += machine.damaged
+        self._counts.repairs += repair
         try:
             if is_new and member is None:
                 await asyncio.to_thread(self._journal.remove, "state", "member")
                 await asyncio.to_thread(self._journal.remove, "state", "table")
-            await self._helper.run(machine.converge, member, repair=machine.damaged)
+            await self._helper.run(machine.converge, member, repair=repair)
             await self._helper.run(machine.sandboxes.forget_flows, machine.leftovers)
         except OSError as error:
             machine.damaged = True
@@ -115,8 +115,9 @@ class ClusterNetworks:
                 self._planner.node = machine.addresses()
         if is_new and member is not None:
             await self._save("member", member)
-        self._planner.give_back(machine.leftovers)
-        machine.damaged, machine.leftovers = False, []
+        if repair:
+            self._planner.give_back(machine.leftovers)
+            machine.damaged, machine.leftovers = False, []
         self._watch.note_ports()
 
     async def apply(self, change: NetworkChange) -> None:

@@ -53,3 +53,19 @@ async def test_dns_follows_a_container_that_has_moved_in_spite_of_an_error(
         assert node.sandboxes()["c"].attachments == (TWO,)
         assert not node.local.endpoint(ONE.network_id, "c")
         assert node.local.endpoint(TWO.network_id, "c")
+
+
+@pytest.mark.parametrize("joined", [False, True])
+async def test_a_sandbox_that_cannot_be_repaired_prevents_neither_joining_nor_leaving(
+    tmp_path: Path, kernel: FakeKernel, monkeypatch: pytest.MonkeyPatch, joined: bool
+) -> None:
+    async with running_node(kernel, tmp_path, joins=joined) as node:
+        await node.open_sandbox(SandboxSpec(id="c"))
+        monkeypatch.setattr(Vips, "reload", refuse)
+        del kernel.namespace(cast(int, node._namespace)).tables["shoal0"]
+        with pytest.raises(Unavailable):
+            await node.audit()
+        await (node.leave() if joined else join(node))
+        assert node.in_cluster != joined
+        with pytest.raises(Unavailable):  # the damage is not forgotten
+            await node.audit()
