@@ -12,12 +12,17 @@ The restart policy decides whether a failed task is tried again. A completed tas
 not even with the restart condition "any". A run that has hit its time limit gets no more tasks.
 """
 
+import dataclasses
+import functools
+import itertools
 from collections.abc import Callable, Iterable
+
+from msgspec.structs import replace
 
 from common.model.base import Version
 from common.model.node import Node
 from common.model.service import JobStatus, ReplicatedJob, Service
-from common.model.task import TaskState
+from common.model.task import Task, TaskState
 from manager.orchestrator import restart, time_limit
 from manager.orchestrator.global_services import close_ineligible, may_fill, takes_new
 from manager.orchestrator.reconcile_state import (
@@ -44,6 +49,7 @@ class ReplicatedJobMode:
             restart.reconcile_restarts(context, run, lambda key: self.may_fill(context, key))
             plan(context, run)
 
+        _continue_earlier_runs(context, task_plan)
         plan_run(context, task_plan, plan_current)
 
     def may_fill(self, context: ServiceContext, key: Key) -> bool:
@@ -102,6 +108,49 @@ def _plan_beside(
         task_plan.wake(own.wake_at)
 
 
+def _continue_earlier_runs(context: ServiceContext, task_plan: TaskPlan) -> None:
+    """Plan the rest of the earlier runs of a replicated job that may overlap the current one."""
+    service, status = context.service, context.service.job_status or JobStatus()
+    runs: dict[Version, list[Task]] = {}
+    for task in task_plan.tasks():
+        run = task.job_iteration
+        if run is not None and status.replacing <= run.index < status.job_iteration.index:
+            runs.setdefault(run, []).append(task)
+    for run, tasks in runs.items():
+        if _may_continue(service, tasks):
+            then = replace(service, job_status=replace(status, job_iteration=run))
+            plan_rest = functools.partial(_plan_rest, dataclasses.replace(context, service=then))
+            _plan_beside(task_plan, TaskPlan(tasks), plan_rest)
+
+
+def _may_continue(service: Service, tasks: list[Task]) -> bool:
+    """Whether the earlier run with these `tasks` may get further ones."""
+    if any(time_limit.has_hit(task) or task.desired_state is TaskState.REMOVE for task in tasks):
+        return False
+    # A higher number of completions must not reopen a run that had ended before the change.
+    changed = service.spec_version or Version()
+    return any(_is_unfinished(task) or task.version.index >= changed.index for task in tasks)
+
+
+def _plan_rest(context: ServiceContext, run: TaskPlan) -> None:
+    """Fill the slots of an earlier run that had no task yet, or whose task had to leave."""
+    for task in run.tasks():
+        if is_active(task) and not has_exited(task) and restart.task_is_leaving(context, run, task):
+            run.desire(task, TaskState.SHUTDOWN)
+    job = context.service.spec.mode.replicated_job or ReplicatedJob()
+    slots = run.slots()
+    lost = [key for key, slot in slots.items() if not slot.active and not has_exited(slot.latest)]
+    # Gaps below the highest slot are history that was deleted.
+    unused = range(max(task.slot for task in run.tasks()) + 1, (job.total_completions or 0) + 1)
+    free = max((job.max_concurrent or 0) - sum(map(_is_unfinished, run.tasks())), 0)
+    for key in itertools.islice(itertools.chain(lost, unused), min(free, NEW_PER_PASS)):
+        fill_slot(context, run, key, slots.get(key))
+
+
+def _is_unfinished(task: Task) -> bool:
+    return is_active(task) and not task.status.state.has_ended
+
+
 def close_earlier_runs(
     context: ServiceContext, task_plan: TaskPlan, schedule: Schedule | None = None
 ) -> None:
@@ -112,14 +161,16 @@ def close_earlier_runs(
     """
     status = context.service.job_status or JobStatus()
     now, number = status.job_iteration, status.job_iteration.index
-    for task in task_plan.tasks():
+    unfinished = {task.job_iteration for task in task_plan.tasks() if _is_unfinished(task)}
+    # The highest slot goes last, because it shows how far its run has come.
+    for task in sorted(task_plan.tasks(), key=lambda task: task.slot):
         if task.job_iteration == now:
             continue
         run = task.job_iteration.index if task.job_iteration is not None else -1
-        over = task.status.state.has_ended
-        if schedule is not None and run >= status.replacing and not over:
+        goes_on = run >= status.replacing and task.job_iteration in unfinished
+        if schedule is not None and goes_on and not task.status.state.has_ended:
             continue
-        if schedule is None or run < number - schedule.history:
+        if schedule is None or (run < number - schedule.history and not goes_on):
             task_plan.desire(task, TaskState.REMOVE)
         elif not has_completed(task) and is_active(task):
             task_plan.desire(task, TaskState.SHUTDOWN)

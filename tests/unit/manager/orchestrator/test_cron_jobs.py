@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from common.errors import Invalid
 from common.ids import Ids
 from common.model import extension_labels
+from common.model.node import Availability, NodeState
 from common.model.service import JobStatus, ReplicatedJob, Service, ServiceMode
 from common.model.task import RestartPolicy, Task, TaskState
 from manager.orchestrator.cron_jobs import CronJobs
@@ -43,8 +44,10 @@ async def job(world: World, every: str = "* * * * *", **more: Any) -> Service:
         if name in more:
             labels[f"{extension_labels.SCHEDULE}.{name}"] = more.pop(name)
     total = more.pop("total", 2)
+    at_once = more.pop("at_once", total)
     spec = build.service("work", labels=labels, **more).spec
-    mode = ServiceMode(replicated_job=ReplicatedJob(total_completions=total, max_concurrent=total))
+    size = ReplicatedJob(total_completions=total, max_concurrent=at_once)
+    mode = ServiceMode(replicated_job=size)
     return await world.services.create(replace(spec, mode=mode))
 
 
@@ -188,3 +191,40 @@ async def test_invalid_schedule_labels_are_refused(world: World) -> None:
     ):
         with pytest.raises(Invalid, match=why):
             await world.create(labels=labels)
+
+
+@pytest.mark.parametrize("history", ["0", "3"])
+async def test_an_overlapped_run_fills_each_of_its_slots_once(world: World, history: str) -> None:
+    world.agents.works_s = 20
+    service = await job(world, "@yearly", overlap="allow", history=history, total=3, at_once=1)
+    seen = {}
+    for step in range(30):
+        if step < 2:
+            await world.update(service, task={"force_update": step + 1})
+        await asyncio.sleep(5)
+        seen |= {task.id: (task.job_iteration.index, task.slot) for task in world.tasks()}
+        assert set(unfinished_by_run(world).values()) <= {1}
+    assert sorted(seen.values()) == [(run, slot) for run in (0, 1) for slot in (1, 2, 3)]
+    assert runs(world) == ({1: 3} if history == "0" else {0: 3, 1: 3})
+
+
+async def test_more_completions_do_not_reopen_earlier_runs(world: World) -> None:
+    service = await job(world, overlap="allow")
+    await asyncio.sleep(2.5 * MINUTE)
+    more = ReplicatedJob(total_completions=3, max_concurrent=3)
+    await world.update(service, mode=ServiceMode(replicated_job=more))
+    await asyncio.sleep(MINUTE)
+    assert (runs(world)[0], runs(world)[2]) == (2, 3)
+
+
+@pytest.mark.parametrize("loss", [{"state": NodeState.DOWN}, {"availability": Availability.DRAIN}])
+async def test_an_overlapped_run_moves_off_a_lost_node(world: World, loss: dict[str, Any]) -> None:
+    world.agents.works_s = 150
+    await job(world, overlap="allow", history="9", total=1)
+    await asyncio.sleep(1.5 * MINUTE)
+    [first] = world.tasks()
+    await asyncio.sleep(MINUTE)
+    await world.node(first.node_id, **loss)
+    await asyncio.sleep(5 * MINUTE)
+    [done] = [t for t in world.tasks() if has_completed(t) and not t.job_iteration.index]
+    assert done.node_id != first.node_id
