@@ -246,7 +246,10 @@ def _is_met(view: View, service: Service, dep: Dependency) -> bool:
 
 
 def _has_started(view: View, task: Task) -> bool:
-    return has_completed(task) or (
+    if task.status.state is TaskState.COMPLETE:
+        # A command that is not restarted will never be seen running again.
+        return has_completed(task) or defaults.restart_rules(task.spec).condition != "any"
+    return (
         is_active(task)
         and TaskState.STARTING <= task.status.state <= TaskState.RUNNING
         and not node_is_down(view.get(Node, task.node_id))

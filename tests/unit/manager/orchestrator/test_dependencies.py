@@ -212,3 +212,11 @@ async def test_an_update_waits_for_its_dependencys_update_unless_that_is_paused(
     await store.update(lambda tx: tx.put(replace(new, update_status=status)))
     told = "waits for the update of service db" if waits else ""
     assert dependencies.waits(store.view(), web) == dependencies.Waits(update=told)
+
+
+async def test_a_command_that_has_completed_counts_as_started(full_world: World) -> None:
+    full_world.agents.fails["once:1"] = TaskState.COMPLETE
+    await full_world.create("init", image="once:1", restart=RestartPolicy(condition="none"))
+    await asyncio.sleep(60)
+    web = await full_world.create(labels=depends_on("init"))
+    await full_world.all_running(web, 1)
