@@ -20,7 +20,7 @@ class DependencyIndex:
 
     def put(self, service: Service) -> None:
         """Add a new service to the index, or update a changed one."""
-        wanted = names(service.spec)
+        wanted = list(dict.fromkeys(names(service.spec)))
         if wanted == self._names.get(service.id, []):
             return
         self.remove(service.id)

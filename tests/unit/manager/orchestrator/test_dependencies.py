@@ -13,6 +13,7 @@ from common.model.node import NodeState
 from common.model.service import ReplicatedJob, Service, ServiceMode, UpdateConfig, UpdateStatus
 from common.model.task import RestartPolicy, Task, TaskState
 from manager.orchestrator import dependencies
+from manager.orchestrator.dependency_index import DependencyIndex
 from manager.store.store import View
 from tests.support import build
 from tests.support.fake_agents import image_of, running, until
@@ -220,3 +221,11 @@ async def test_a_command_that_has_completed_counts_as_started(full_world: World)
     await asyncio.sleep(60)
     web = await full_world.create(labels=depends_on("init"))
     await full_world.all_running(web, 1)
+
+
+def test_a_service_that_names_a_dependency_twice_can_be_removed() -> None:
+    web = build.service("app_web", labels={STACK: "app"} | depends_on("db", "app_db:healthy"))
+    index = DependencyIndex()
+    index.put(web)
+    index.remove(web.id)
+    assert index.by_name == {}
