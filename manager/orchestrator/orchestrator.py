@@ -431,7 +431,12 @@ def _release(context: ServiceContext, task_plan: TaskPlan) -> None:
     for task in task_plan.tasks():
         if task.waits_for and task.waits_for != context.waits_for and is_active(task):
             status = replace(task.status, err=context.waits_for, timestamp=context.now)
-            task_plan.put(replace(task, waits_for=context.waits_for, status=status))
+            changed = replace(task, waits_for=context.waits_for, status=status)
+            if not context.waits_for and update.is_under_way(context.service):
+                # The time that the update gives the task to start begins only now.
+                start = max(task.start_after or context.now, context.now)
+                changed = replace(changed, start_after=start)
+            task_plan.put(changed)
 
 
 def _facts(node: Node) -> tuple[object, ...]:

@@ -229,3 +229,14 @@ def test_a_service_that_names_a_dependency_twice_can_be_removed() -> None:
     index.put(web)
     index.remove(web.id)
     assert index.by_name == {}
+
+
+async def test_a_long_wait_for_a_dependency_does_not_fail_an_update(full_world: World) -> None:
+    web = await full_world.create(replicas=2)
+    await full_world.all_running(web, 2)
+    more = build.service("web", replicas=3).spec.mode
+    await full_world.update(web, image="web:2", mode=more, labels=depends_on("db:healthy"))
+    await asyncio.sleep(15 * 60)
+    await full_world.create("db")
+    await full_world.state(web, "completed")
+    assert full_world.images(web) == ["web:2"] * 3
