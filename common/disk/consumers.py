@@ -2,7 +2,7 @@
 
 import contextlib
 import shlex
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
@@ -49,25 +49,29 @@ def measure(state_dir: Path, place: Path, names: Mapping[str, str] = {}) -> list
     """
     disk, found = place.stat().st_dev, list[Consumer]()
     for kind in _KINDS:
-        directory = (state_dir / kind).resolve()
-        if kind == "logs" or not directory.is_dir() or directory.stat().st_dev != disk:
-            continue
-        if kind == "containers":
-            for one in directory.iterdir():
-                # The rest is small, but for `rootfs`, where the image's files may be mounted.
-                own, name = disk_usage(one / "upper", holes=False), names.get(one.name, one.name)
-                found += [Consumer(kind, own, name), Consumer("logs", log_size(one), name, one)]
-        elif kind == "volumes":
-            # A mounted volume has its files elsewhere, perhaps on a server that does not answer.
-            mounted = {Path(mount.point).parent for mount in read_mounts()}
-            found += [
-                Consumer(kind, disk_usage(one, holes=False), one.name)
-                for one in directory.iterdir()
-                if one not in mounted
-            ]
-        else:
-            found.append(Consumer(kind, disk_usage(directory, holes=False)))
+        # An unreadable file must not prevent the warning that the disk is full.
+        with contextlib.suppress(OSError):
+            directory = (state_dir / kind).resolve()
+            if kind != "logs" and directory.is_dir() and directory.stat().st_dev == disk:
+                found += _of_kind(kind, directory, names)
     return found
+
+
+def _of_kind(kind: str, directory: Path, names: Mapping[str, str]) -> Iterator[Consumer]:
+    if kind == "containers":
+        for one in directory.iterdir():
+            name = names.get(one.name, one.name)
+            # The rest is small, but for `rootfs`, where the image's files may be mounted.
+            yield Consumer(kind, disk_usage(one / "upper", holes=False), name)
+            yield Consumer("logs", log_size(one), name, one)
+    elif kind == "volumes":
+        # A mounted volume has its files elsewhere, perhaps on a server that does not answer.
+        mounted = {Path(mount.point).parent for mount in read_mounts()}
+        for one in directory.iterdir():
+            if one not in mounted:
+                yield Consumer(kind, disk_usage(one, holes=False), one.name)
+    else:
+        yield Consumer(kind, disk_usage(directory, holes=False))
 
 
 def log_size(directory: Path) -> int:

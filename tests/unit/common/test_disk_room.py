@@ -1,5 +1,6 @@
 """Tests when a disk counts as nearly full, and the warning."""
 
+import errno
 import re
 import subprocess
 from pathlib import Path
@@ -108,3 +109,17 @@ def test_files_of_another_disk_that_is_mounted_as_a_volume_do_not_count(
     monkeypatch.setattr(consumers, "read_mounts", lambda: [mount])
     found = consumers.measure(tmp_path, tmp_path)
     assert sorted(one.name for one in found if one.size) == ["rows"]
+
+
+def test_an_unreadable_directory_does_not_prevent_the_warning(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def usage(directory: Path, holes: bool) -> int:
+        if directory.name == "images":
+            raise OSError(errno.EUCLEAN, "Structure needs cleaning")
+        return GB
+
+    for name in ("images", "builds"):
+        (tmp_path / name).mkdir()
+    monkeypatch.setattr(consumers, "disk_usage", usage)
+    assert consumers.measure(tmp_path, tmp_path) == [Consumer("builds", GB)]
