@@ -378,10 +378,11 @@ class _Expression:
         token = self._tokens[self._place]
         self._place += 1
         match token.kind:
-            case "text":
-                return token.text[1:-1] if token.text[0] == "`" else json.loads(token.text)
-            case "number":
-                return json.loads(token.text)
+            case "text" if token.text[0] == "`":
+                return token.text[1:-1]
+            case "text" | "number":
+                # Not strict, because `--format` has already replaced \t and \n.
+                return json.loads(token.text, strict=False)
             case "path":
                 return self._at(token.text)
             case "word" if token.text in _CONSTANTS:
@@ -451,6 +452,8 @@ def _float(number: float) -> str:
 
 def _index(value: Any, *keys: Any) -> Any:
     for key in keys:
+        if value is None and isinstance(key, str):  # the API writes Go's nil map as null
+            value = {}
         value = value.get(key, "") if isinstance(value, dict) else value[key]
     return value
 
@@ -485,7 +488,8 @@ def _printf(text: str, *values: Any) -> str:
         else shown(value)
         for verb, value in itertools.zip_longest(verbs, values)
     ]
-    return re.sub(r"%(-?\d*)[vq]", r"%\1s", text) % tuple(words[: len(values)])
+    text = _VERB.sub(lambda verb: f"{verb[0][:-1]}s" if verb[1] in "vqt" else verb[0], text)
+    return text % tuple(words[: len(values)])
 
 
 _VERB = re.compile(r"%[-+ #0]*+\d*+(?:\.\d+)?([a-zA-Z%])")

@@ -58,6 +58,9 @@ WEB: dict[str, Any] = {
         ("a {{- .Name -}}  b {{/* no word */}}c", "awebb c"),
         ("{{and .Up .Name}} {{or .Health .Count}} {{not .Up}} {{gt .Count 2}}", "web 3 false true"),
         ('{{"}}"}}', "}}"),
+        ('<{{index .Health "a"}}>', "<>"),
+        ("{{index .Health 0}}", None),
+        ('{{printf "%t %+v %.2v 5%%v" .Up .Labels .Name}}', "true map[a:1 b:2] we 5%v"),
     ],
 )
 def test_templates_are_evaluated_as_by_docker(text: str, shown: str | None) -> None:
