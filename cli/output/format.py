@@ -6,6 +6,7 @@ import os
 import re
 import sys
 from collections.abc import Mapping, Sequence
+from itertools import zip_longest
 from typing import Any
 
 import click
@@ -46,9 +47,9 @@ def table(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
 
 
 def _aligned(cells: Sequence[Sequence[str]]) -> list[str]:
-    widths = [max(len(row[column]) for row in cells) for column in range(len(cells[0]))]
+    widths = [max(map(len, column)) for column in zip_longest(*cells, fillvalue="")]
     return [
-        "   ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
+        "   ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=False)).rstrip()
         for row in cells
     ]
 
@@ -168,7 +169,9 @@ def _filled(
             name: heading for each, heading in zip(names, headings, strict=True) for name in each
         }
         titles["Labels"] = "LABELS"
-        head = template.render(Row(titles, _Titles()))
+        # A heading has no fields, so that of .Spec.Role is the one of .Role.
+        flat = re.sub(r"(?<=[{(\s])(?:\.\w+)+(\.\w+)", r"\1", text)
+        head = Template(flat).render(Row(titles, _Titles()))
     except BadTemplate as error:
         raise click.BadParameter(str(error), param_hint="--format") from error
     columns = [line.split("\t") for line in (head, *lines)]

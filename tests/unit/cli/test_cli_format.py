@@ -134,3 +134,20 @@ def test_a_long_error_is_printed_below_its_row() -> None:
     assert lines[-1].startswith("b2")
     assert all(len(line) <= 40 for line in lines)
     assert fmt.for_terminal(headings, rows, 200, colours=False) == fmt.table(headings, rows)
+
+
+def test_a_quoted_text_in_a_template_can_have_tabs_and_newlines(capsys):
+    fmt.show_one({"Env": ["A=1", "B=2"]}, r'{{range .Env}}{{printf "\t%s\n" .}}{{end}}')
+    assert capsys.readouterr().out == "\tA=1\n\tB=2\n\n"
+
+
+def test_a_table_template_can_use_nested_fields(capsys):
+    items = [{"Spec": {"Role": "manager"}}, {"Spec": {"Role": "worker"}}]
+    fmt.show(HEADINGS, ROWS, items, quiet=False, output=r"table {{.ID}}\t{{.Spec.Role}}")
+    assert capsys.readouterr().out.split()[-5:] == ["ROLE", "1", "manager", "2", "worker"]
+
+
+def test_the_rows_of_a_table_template_can_differ_in_length(capsys):
+    items = [{"Note": "a\tb"}, {"Note": "c"}]
+    fmt.show(HEADINGS, ROWS, items, quiet=False, output="table {{.Note}}")
+    assert capsys.readouterr().out == "NOTE\na      b\nc\n"
