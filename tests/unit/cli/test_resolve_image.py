@@ -132,3 +132,11 @@ def test_warning_contains_the_registry_s_own_error(
 def test_a_required_lookup_fails_even_if_an_earlier_digest_is_known(name: str) -> None:
     with pytest.raises(CliError, match=f"cannot look up {name}, so nothing was changed"):
         pin_all(Daemon(spec(f"{name}@{OLD}")), [spec(name)], "s", "require")
+
+
+def test_a_stack_warns_if_it_keeps_a_digest_because_the_registry_refuses() -> None:
+    warnings: list[str] = []
+    made = spec("none:1")
+    pin_all(Daemon(spec(f"none:1@{OLD}")), [made], "s", "always", warnings.append)
+    assert image(made) == f"none:1@{OLD}"
+    assert warnings == ["s_web keeps its deployed image: cannot look up none:1: manifest unknown"]
