@@ -64,11 +64,18 @@ def _size() -> os.terminal_size:
 
 def follow_size(client: Client, path: str) -> None:
     """Post the terminal's height and width to `path`, now and whenever they change."""
+    is_sending = has_changed = False
 
     def tell(*_: object) -> None:
-        width, height = _size()
-        with contextlib.suppress(CliError):  # the process may have ended
-            client.post(path, h=height, w=width)
+        # A signal also interrupts its own handler, which may hold a lock of the client.
+        nonlocal is_sending, has_changed
+        has_changed = True
+        while has_changed and not is_sending:
+            is_sending, has_changed = True, False
+            width, height = _size()
+            with contextlib.suppress(CliError):  # the process may have ended
+                client.post(path, h=height, w=width)
+            is_sending = False
 
     tell()
     signal.signal(signal.SIGWINCH, tell)

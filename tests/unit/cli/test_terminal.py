@@ -83,3 +83,18 @@ def test_a_terminated_command_restores_the_terminal(pty: int) -> None:
     done = subprocess.run([sys.executable, "-c", script], stdin=pty, check=False)
     assert termios.tcgetattr(pty) == before
     assert done.returncode == 128 + signal.SIGTERM
+
+
+def test_a_resize_during_a_request_is_sent_after_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    handlers, sent, sizes = {}, [], iter([(80, 24), (90, 24), (100, 24)])
+    monkeypatch.setattr(signal, "signal", handlers.__setitem__)
+    monkeypatch.setattr(terminal, "_size", lambda: next(sizes))
+
+    def post(_: str, h: int, w: int) -> None:
+        if w == 90:
+            handlers[signal.SIGWINCH]()
+        sent.append(w)
+
+    terminal.follow_size(SimpleNamespace(post=post), "/resize")
+    handlers[signal.SIGWINCH]()
+    assert sent == [80, 90, 100]
