@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 import click
 
 from cli.daemon.client import Client
-from cli.daemon.errors import CliError
+from cli.daemon.errors import CliError, HttpError
 from common.docker import detach_keys
 from common.errors import Invalid
 
@@ -124,7 +124,7 @@ def relay_terminal(
     """Print the output that arrives on the connection until its end. With `stdin`, also send input.
 
     Returns True if the user detached by typing `keys` (default: Ctrl-P Ctrl-Q) on a terminal. In
-    this case, the process continues to run.
+    this case, the process continues to run. Raises HttpError if the output is cut off.
     """
     output, has_left = Output(is_tty), False
     escape = detach_keys.DetachKeys(detach_keys.keys(keys))
@@ -144,6 +144,7 @@ def relay_terminal(
                 if events & selectors.EVENT_READ:
                     data = _received(raw)
                     if data == b"":
+                        output.check_complete()
                         return has_left
                     output.feed(data or b"")
 
@@ -250,6 +251,11 @@ class Output:
             begin = end
         _write(last, pieces)
         self._rest = data[begin:]
+
+    def check_complete(self) -> None:
+        """Raise HttpError if the output has ended within a frame."""
+        if self._rest:
+            raise HttpError("the output was cut off")
 
 
 def _write(stream: int, pieces: list[bytes]) -> None:

@@ -14,6 +14,7 @@ from types import SimpleNamespace
 import pytest
 
 from cli.daemon import terminal
+from cli.daemon.errors import HttpError
 
 
 @pytest.fixture
@@ -98,3 +99,10 @@ def test_a_resize_during_a_request_is_sent_after_it(monkeypatch: pytest.MonkeyPa
     terminal.follow_size(SimpleNamespace(post=post), "/resize")
     handlers[signal.SIGWINCH]()
     assert sent == [80, 90, 100]
+
+
+def test_output_that_ends_within_a_frame_is_an_error() -> None:
+    ours, theirs = socket.socketpair()
+    theirs.close()
+    with ours, pytest.raises(HttpError):
+        terminal.relay_terminal(ours, b"\1\0\0\0\0\0\0\4du", stdin=False, is_tty=False)
