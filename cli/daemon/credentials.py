@@ -157,6 +157,8 @@ def _ask(helper: str, verb: str, text: str) -> str:
     # Helpers say "credentials not found …" if they have no login for this server.
     why = done.stdout.strip() or done.stderr.strip()
     if "credentials not found" not in why:
+        if verb == "erase":
+            raise CliError(f"{program} could not remove the credentials: {why}")
         click.echo(f"Warning: `{program} {verb}` failed: {why}", err=True)
     return ""
 

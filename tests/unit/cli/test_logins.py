@@ -134,3 +134,16 @@ def test_a_password_from_standard_input_is_never_taken_for_a_name(
     result = CliRunner().invoke(shoal, line, input=sent_text)
     assert result.exit_code == 2
     assert error in result.output
+
+
+def test_logout_fails_if_the_credential_helper_keeps_the_login(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    helper = tmp_path / "docker-credential-test"
+    (tmp_path / "config.json").write_text('{"credsStore": "test"}')
+    monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+    for text, code in (("credentials not found in native keychain", 0), ("it is locked", 1)):
+        helper.write_text(f"#!/bin/sh\necho {text}; exit 1")
+        helper.chmod(0o755)
+        assert CliRunner().invoke(logout, ["r.io"]).exit_code == code
