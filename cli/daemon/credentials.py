@@ -189,7 +189,7 @@ def _read() -> dict[str, Any]:
 
 def _write(config: dict[str, Any]) -> None:
     """Replace the file with the logins atomically. Only its owner can read the new file."""
-    path = _file()
+    path = _file().resolve()
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     data = json.dumps(config, indent="\t").encode()
-    files.replace(path, data, sync=False, mode=0o600, concurrent=True)
+    files.replace(path, data, mode=0o600, concurrent=True)

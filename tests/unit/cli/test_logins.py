@@ -147,3 +147,13 @@ def test_logout_fails_if_the_credential_helper_keeps_the_login(
         helper.write_text(f"#!/bin/sh\necho {text}; exit 1")
         helper.chmod(0o755)
         assert CliRunner().invoke(logout, ["r.io"]).exit_code == code
+
+
+def test_logout_removes_the_login_from_a_linked_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "real").write_text('{"auths": {"r.io": {}}}')
+    (tmp_path / "config.json").symlink_to("real")
+    monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
+    assert CliRunner().invoke(logout, ["r.io"]).exit_code == 0
+    assert "r.io" not in (tmp_path / "real").read_text()
