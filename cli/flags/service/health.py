@@ -10,15 +10,20 @@ _CHECK = (*CONTAINER, "Healthcheck")
 _RESTART = ("TaskTemplate", "RestartPolicy")
 
 
-def _disable(spec: Spec, flags: Flags) -> None:
+def _switch(spec: Spec, flags: Flags) -> None:
     if types.no_healthcheck(flags):
         at(*_CHECK)(spec, {"Test": ["NONE"]})
+    elif any(name.startswith("health_") for name in flags):
+        # As in Docker, any setting of a disabled check brings back the image's check.
+        check = spec["TaskTemplate"].get("ContainerSpec", {}).get("Healthcheck") or {}
+        if check.get("Test") == ["NONE"]:
+            del check["Test"]
 
 
 def _no_healthcheck() -> Flag:
     flag = both("--no-healthcheck", is_flag=True,
                 help="Run no health checks, even if the image defines one.")  # fmt: skip
-    return flag._replace(write=_disable)
+    return flag._replace(write=_switch)
 
 
 HEALTH = Group(

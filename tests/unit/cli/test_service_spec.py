@@ -240,3 +240,12 @@ def test_an_empty_health_cmd_restores_the_health_check_of_the_image() -> None:
 def test_health_cmd_and_no_healthcheck_exclude_each_other() -> None:
     with pytest.raises(click.UsageError, match="cannot be combined"):
         created({"image": "web:1", "no_healthcheck": True, "health_cmd": "true"}, {})
+
+
+def test_a_health_option_enables_a_disabled_check() -> None:
+    spec = created({"image": "web:1", "no_healthcheck": True}, {})
+    container = spec["TaskTemplate"]["ContainerSpec"]
+    updated(spec, {"replicas": 2}, {})
+    assert container["Healthcheck"] == {"Test": ["NONE"]}
+    updated(spec, {"health_retries": 5}, {})
+    assert container["Healthcheck"] == {"Retries": 5}
