@@ -70,7 +70,7 @@ def _health(flags: dict[str, Any]) -> dict[str, Any]:
     if types.no_healthcheck(flags):
         return {"Test": ["NONE"]}
     check = {field: flags[flag] for flag, field in _HEALTH.items() if flag in flags}
-    return check | ({"Test": ["CMD-SHELL", flags["health_cmd"]]} if "health_cmd" in flags else {})
+    return check | ({"Test": ["CMD-SHELL", flags["health_cmd"]]} if flags.get("health_cmd") else {})
 
 
 _HEALTH = {

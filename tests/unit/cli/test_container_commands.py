@@ -667,3 +667,7 @@ def test_cp_of_a_dot_copies_the_contents(monkeypatch: pytest.MonkeyPatch, source
     monkeypatch.setattr(container_files, "_stat", lambda *_: {"mode": 1 << 31})
     found = container_files._destination(Client("unix:///none"), Path(source), source, "c", "/app")
     assert found == ("/app", ".")
+
+
+def test_an_empty_health_command_keeps_the_check_of_the_image() -> None:
+    assert "Healthcheck" not in container_create.request({"image": "a", "health_cmd": ""}, {}, ())
