@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from cli.daemon.client import Client
-from cli.daemon.errors import ApiError, CliError
+from cli.daemon.errors import ApiError, CliError, HttpError
 from cli.daemon.terminal import follow_size, raw_terminal, relay_terminal
 from cli.flags import types
 from cli.output.command import pass_client
@@ -114,6 +114,8 @@ def _relay(client: Client, id: str, *, tty: bool) -> dict[str, Any]:
             relay_terminal(raw, started, stdin=True, is_tty=False)
         except CliError as last_frame:  # the stream that otherwise has an error of the daemon
             return dict(json.loads(str(last_frame)))
+        except HttpError as error:
+            raise CliError(_LOST) from error
         except BrokenPipeError as error:
             raise CliError(
                 "the output was closed, so the command is stopped, and its result is not known"
