@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from common.model.attachment import ContainerAttachment
 from common.model.base import Object
@@ -31,6 +31,13 @@ _KINDS: tuple[type[Object], ...] = (
     *(Node, Network, Secret, Config, Certificate, AcmeAccount, Service),
     *(Task, ContainerAttachment, ClusterVolume),
 )
+
+
+def observe_all(view: View, observe: Callable[[Object], None]) -> Iterator[None]:
+    """Call `observe` for each object that assignments depend on, in small steps."""
+    for kind in _KINDS:
+        objects = yield from sorted_by_age(view.all(kind))
+        yield from for_each_in_chunks(objects, observe)
 
 
 class StoreFollower:
@@ -89,9 +96,7 @@ class StoreFollower:
             if view.get(Node, node_id) is None:
                 self._forget(node_id)
         self._sender.forget_removed(view)
-        for kind in _KINDS:
-            objects = yield from sorted_by_age(view.all(kind))
-            yield from for_each_in_chunks(objects, self._observe)
+        yield from observe_all(view, self._observe)
         self._node_count = len(view.find(Node))
         self._update_sessions(has_news=True)
 

@@ -17,8 +17,8 @@ from manager.allocator.allocator import Allocator
 from manager.control import chunked
 from manager.control.chunked import finish
 from manager.control.loop import Loop
-from manager.dispatcher.node_status import known
 from manager.dispatcher.requests.task_usage import TaskUsageCache
+from manager.dispatcher.store_follower import observe_all
 from manager.orchestrator import orchestrator as loop
 from manager.orchestrator import slot_tracker
 from manager.orchestrator.autoscale import Autoscaler
@@ -103,7 +103,7 @@ async def test_a_new_leader_reads_a_limited_number_of_objects_in_each_step(
 
     monkeypatch.setattr(slot_tracker, "Slot", slot)
     learning = [make().restore(view) for make in LOOPS]
-    learning.append(known(view, lambda object: None))
+    learning.append(observe_all(view, lambda object: None))
     for each in learning:
         before = view.shown
         for _ in itertools.chain(each, [None]):
