@@ -4,10 +4,12 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
+from common.model.node import GONE, Node
 from common.model.remedy import OR, Words, command, joined, program
 from common.model.service import Service
 from manager.specs import defaults, extensions
 from manager.specs.local_volumes import has_local_data
+from manager.volume_rules.nodes import name_of
 
 NAMES_MAX = 3  # maximum number of names in a list; the others are counted
 
@@ -44,10 +46,12 @@ def update(service: Service, *flags: object) -> Words:
     return command("service", "update", *flags, service.spec.name)
 
 
-def start(node: str) -> Words:
+def start(node: Node) -> Words:
     """Return the way to get a node back that is down."""
+    if node.status.message == GONE:
+        return f"let {name_of(node)} join again"
     return (
-        f"start {node}; if it runs, see there: "
+        f"start {name_of(node)}; if it runs, see there: "
         + program("systemctl", "status", "shoald")
         + "; "
         + program("journalctl", "-u", "shoald")

@@ -128,7 +128,7 @@ def _not_ready(case: Case) -> Advice:
     what = obstacle(case.view, node.id, case.task.spec)
     steps: list[Words] = []
     if state is not NodeState.READY:
-        steps.append(start(name) if state is NodeState.DOWN else f"wait until {name} has connected")
+        steps.append(start(node) if state is NodeState.DOWN else f"wait until {name} has connected")
     if node.spec.availability is not Availability.ACTIVE:
         activate = command("node", "activate", to_type(case.view, node.id))
         steps.append(f"let {name} take tasks: " + activate)

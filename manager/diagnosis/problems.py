@@ -10,7 +10,7 @@ import msgspec
 from common.disk.reserve import DISK_FULL, MANAGER_PAUSED
 from common.model.base import Model
 from common.model.node import HAS_COPY, Node, NodeState, Role
-from common.model.remedy import OR, Part, Words, command, parts_of, program
+from common.model.remedy import OR, Part, Words, command, parts_of
 from common.model.service import Service
 from common.model.stack_run import is_run
 from common.model.task import Task, TaskState
@@ -25,7 +25,7 @@ from manager.diagnosis import (
     update_advice,
     volume_problems,
 )
-from manager.diagnosis.advice import Advice, counted, listed
+from manager.diagnosis.advice import Advice, counted, listed, start
 from manager.diagnosis.placement_advice import nowhere
 from manager.diagnosis.survey import Survey
 from manager.diagnosis.task_advice import advice_for, waits
@@ -228,10 +228,7 @@ def node_problems(view: View, node: Node) -> Iterator[Problem]:
                 *(f"its last warning: {one}" for one in (*full, *others)[:REASONS_MAX]),
             ),
             tried="its tasks run on other nodes, where the services allow that",
-            remedy="on that machine, see: "
-            + program("systemctl", "status", "shoald")
-            + "; "
-            + program("journalctl", "-u", "shoald")
+            remedy=start(node)
             + ". If it is permanently gone: "
             + (_KEEP if kept else _removal(view, node)),
         )

@@ -180,11 +180,12 @@ def _on_lost_nodes(view: View, service: Service, tasks: Sequence[Task]) -> Itera
     """Yield the advice for tasks that stay on a node that is down, for their `loss_grace`."""
     ids = {t.node_id for t in tasks if t.desired_state.to_run and t.status.state.on_node}
     nodes = (view.get(Node, id) for id in sorted(ids))
-    if down := [name_of(n) for n in nodes if n is not None and n.status.state is NodeState.DOWN]:
+    if down := [n for n in nodes if n is not None and n.status.state is NodeState.DOWN]:
         ways = [start(down[0])]
         if service.spec.mode.replicated and not has_local_data(service.spec.task_template):
             ways.append("replace them without waiting: " + update(service, "--loss-grace", "0s"))
-        yield Advice((f"it has tasks on a node that is down: {listed(down)}",), tuple(ways))
+        names = listed(map(name_of, down))
+        yield Advice((f"it has tasks on a node that is down: {names}",), tuple(ways))
 
 
 def last_ended(view: View, service: Service, tasks: Sequence[Task]) -> Task | None:

@@ -2,7 +2,7 @@
 
 from common.disk.reserve import DISK_FULL, MANAGER_PAUSED
 from common.model import extension_labels
-from common.model.node import Availability, Node, NodeState
+from common.model.node import GONE, Availability, Node, NodeState
 from common.model.remedy import OR, Remedy, Words, command, joined
 from common.model.service import Service
 from common.model.task import Task, TaskSpec
@@ -186,9 +186,8 @@ def _reach_home(view: View, service: Service, known: list[Location]) -> Words:
         return f"free space on the disk of {home}, and start it"
     others = [copy for copy in records.existing(record) if nodes.is_ready(view, copy.node_id)]
     again = nodes.successor(view, known[0].node_id, home)
-    ways: list[Words] = [
-        f"start {home}" if node is not None else f"let {home} join again with its disk"
-    ]
+    has_left = node is None or node.status.message == GONE
+    ways: list[Words] = [f"let {home} join again with its disk" if has_left else f"start {home}"]
     # Directories, and the volumes of release 0.3.0, have no marks that would show it.
     if again is not None and (record.is_path or any(c.node_id == again.id for c in others)):
         use = hazards.set_home(view, volume, again.id)

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from common.model import port_wait
-from common.model.node import NodeState, Role
+from common.model.node import GONE, NodeState, Role
 from common.model.service import UpdateStatus
 from common.model.task import RestartPolicy, TaskState, TaskStatus
 from manager.api.manager_status import ManagerInfo
@@ -237,3 +237,9 @@ async def test_an_update_is_stuck_behind_a_service_that_does_not_listen():
     old = build.task(web, node="m1", state=TaskState.RUNNING)
     found = await problems(build.node("m1"), api, web, deaf, old)
     assert [one.text for one in found] == ["0 of 1 task running", "its update waits"]
+
+
+async def test_a_node_that_has_left_is_told_to_join_again():
+    node = build.node("m2", state=NodeState.DOWN)
+    [problem] = await problems(replace(node, status=replace(node.status, message=GONE)))
+    assert problem.remedy.startswith("let m2 join again. If it is permanently gone")
