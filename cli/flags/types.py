@@ -229,7 +229,10 @@ def mount(value: str) -> dict[str, Any]:
 
 
 def _mount_option(result: dict[str, Any], name: str, text: str, given: bool, whole: str) -> None:
-    yes = not given or text.lower() in ("1", "true")
+    yes = not given or text.lower() in ("1", "t", "true")
+    is_boolean = yes or text.lower() in ("0", "f", "false")
+    if name in ("readonly", "ro", "bind-nonrecursive", "volume-nocopy") and not is_boolean:
+        raise _bad_mount(whole, f"{name} {text!r} is not true or false")
     match name:
         case "type":
             if text not in ("volume", "bind", "tmpfs", "image", "cluster"):

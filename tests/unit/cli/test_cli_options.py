@@ -119,6 +119,7 @@ def test_mount_options_set_the_fields_of_the_api() -> None:
         "source=v",
         "type=bind,target=/x",
         "target=/x,colour=red",
+        "target=/x,readonly=yes",
         "type=tmpfs,target=/x,tmpfs-mode=rwx",
         "type=tmpfs,target=/x,tmpfs-mode",
         "target=/x\ry",
