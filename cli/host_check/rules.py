@@ -156,8 +156,9 @@ def _firewall(facts: Facts) -> Iterator[Problem]:
             firewall.firewalld,
             "firewalld",
             [
-                (port, rf'port="{port.number}" protocol="{port.protocol}"', firewalld_allow(port))
+                (port, firewalld_allow(port))
                 for port in ports
+                if f'port="{port.number}" protocol="{port.protocol}"' not in firewall.firewalld
             ],
             _RELOAD,
         )
@@ -175,17 +176,16 @@ def _firewall(facts: Facts) -> Iterator[Problem]:
         yield from _closed(
             firewall.ufw,
             "ufw",
-            [
-                (port, rf"allow (any|{port.protocol}) ({port.number}|any) ", ufw_allow(port))
-                for port in ports
-            ],
+            [(port, ufw_allow(port)) for port in ports if not _ufw_rules(firewall.ufw, port)],
             "",
         )
         found = {port: rule for port in ports if (rule := _ufw_rule_for_all(firewall.ufw, port))}
+        # A list or a range may also open the port of sshd.
+        single = [rule for rule in found.values() if not re.search("[,:]", rule)]
         yield from _exposed(
             "ufw",
             list(found),
-            (*map(ufw_allow, found), *(f"ufw delete allow {rule}" for rule in found.values())),
+            (*map(ufw_allow, found), *(f"ufw delete allow {rule}" for rule in single)),
         )
     for chain in input_chains.parse(firewall.listing):
         if closed := [port for port in ports if chain.closes(port)]:
@@ -221,10 +221,21 @@ def firewalld_allow(port: Port) -> str:
 
 def _ufw_rule_for_all(rules: str, port: Port) -> str:
     """Return the rule that opens `port` for all sources on all interfaces, such as "2377/tcp"."""
-    anywhere = r"0\.0\.0\.0/0"
-    pattern = rf"allow (any|{port.protocol}) {port.number} {anywhere} any {anywhere} in(?!\S)"
-    found = re.search(pattern, rules)
-    return "" if found is None else str(port.number) if found[1] == "any" else _name(port)
+    for protocol, numbers, rest in _ufw_rules(rules, port):
+        if numbers != "any" and rest == "0.0.0.0/0 any 0.0.0.0/0 in":
+            return numbers if protocol == "any" else f"{numbers}/{protocol}"
+    return ""
+
+
+def _ufw_rules(rules: str, port: Port) -> list[tuple[str, str, str]]:
+    """Return protocol, ports and the rest of the rules that admit incoming packets to `port`."""
+
+    def has_port(numbers: str) -> bool:
+        ranges = (part.split(":") for part in numbers.split(","))
+        return numbers == "any" or any(int(r[0]) <= port.number <= int(r[-1]) for r in ranges)
+
+    pattern = rf"(?<!route:)allow\S* (any|{port.protocol}) (any|\d+(?:[,:]\d+)*) (.* in\S*)"
+    return [rule for rule in re.findall(pattern, rules) if has_port(rule[1])]
 
 
 def _firewalld_exposes(zones: str, port: Port) -> bool:
@@ -242,14 +253,13 @@ def _exposed(program: str, ports: list[Port], commands: tuple[str, ...]) -> Iter
 
 
 def _closed(
-    rules: str, program: str, ports: list[tuple[Port, str, str]], last: str
+    rules: str, program: str, closed: list[tuple[Port, str]], last: str
 ) -> Iterator[Problem]:
-    """Yield a problem if `rules` do not open all `ports`, or if only root can see the rules.
+    """Yield a problem if `rules` leave ports closed, or if only root can see the rules.
 
-    `ports` has, for each port, the pattern of a rule that opens the port, and the command that adds
-    this rule. `last` is a command to run after all these commands, or "".
+    `closed` has these ports, each with the command that opens it. `last` is a command to run after
+    all these commands, or "".
     """
-    closed = [(port, command) for port, pattern, command in ports if not re.search(pattern, rules)]
     if not closed:
         return
     names = " and ".join(_name(port) for port, _ in closed)

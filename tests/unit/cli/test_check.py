@@ -237,3 +237,21 @@ def test_an_option_of_the_kernel_is_missing_only_if_its_configuration_says_so() 
     assert lacks_option("CONFIG_A", "CONFIG_AB=y\n# CONFIG_A is not set\n")
     assert not lacks_option("CONFIG_A", "CONFIG_AB=y\nCONFIG_A=y\n")
     assert not lacks_option("CONFIG_A", "")
+
+
+@pytest.mark.parametrize(
+    ("rule", "levels"),
+    [
+        ("allow any any 10.0.0.0/24 any 0.0.0.0/0 out", ["error"]),
+        ("route:allow any any 0.0.0.0/0 any 172.17.0.0/16 in", ["error"]),
+        ("allow tcp 80,2378:2380 0.0.0.0/0 any 10.0.0.0/24 in", ["error"]),
+        ("allow tcp 2377,7946 0.0.0.0/0 any 10.0.0.0/24 in", []),
+        ("allow_log tcp 2376:2377 0.0.0.0/0 any 10.0.0.0/24 in_eth1 comment=61", []),
+        ("allow tcp 2377,7946 0.0.0.0/0 any 0.0.0.0/0 in", ["warning"]),
+    ],
+)
+def test_only_incoming_rules_of_ufw_open_a_port_also_in_a_list(
+    rule: str, levels: list[str]
+) -> None:
+    text = f"### tuple ### allow udp 4789 0.0.0.0/0 any 10.0.0.0/24 in\n### tuple ### {rule}\n"
+    assert [one.level for one in problems(firewall=Firewall(ufw=text))] == levels
