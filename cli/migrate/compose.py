@@ -64,7 +64,7 @@ class Projects:
         self._docker = docker
         self._node = node
         self._files: dict[str, _Files] = {}
-        self._images: dict[str, list[str]] = {}  # their variables, by id
+        self._images: dict[str, Json] = {}  # by id or name
 
     def added_to(self, world: World) -> World:
         """Return `world` with the projects, and a task for each container outside the swarm."""
@@ -72,7 +72,8 @@ class Projects:
         tasks = []
         for container in self._containers():
             own = labels(container["Config"])
-            if PROJECT in own and own.get("com.docker.compose.oneoff") != "True":
+            # `docker run` inherits the project and the service from an image that Compose built.
+            if PROJECT in own and own.get("com.docker.compose.oneoff") == "False":
                 groups[own[PROJECT], f"{own[PROJECT]}_{own[_SERVICE]}"].append(container)
             else:
                 tasks.append(self._task(f"container {container['Name'][1:]}", 0, container))
@@ -103,7 +104,7 @@ class Projects:
             elif service in files.services:
                 old = self._old(name, files.services[service], found, live)
                 lost = _mismatches(old.spec, found[0], self._variables(found[0]["Image"]))
-                olds[service] = replace(old, mismatches=tuple(lost))
+                olds[service] = replace(old, mismatches=(*lost, *self._retagged(found[0])))
                 if service in live:
                     mine += (f"{service}: {text}" for text in _changed_mounts(old.spec, found[0]))
             elif service in live and not files.problems:
@@ -126,12 +127,22 @@ class Projects:
                     if error.status != 404:
                         raise
 
+    def _image(self, name: str) -> Json:
+        if name not in self._images:
+            self._images[name] = if_found(lambda: self._docker.get(f"/images/{name}/json")) or {}
+        return self._images[name]
+
     def _variables(self, image: str) -> list[str]:
-        if image not in self._images:
-            found = if_found(lambda: self._docker.get(f"/images/{image}/json")) or {}
-            config = found.get("Config") or {}
-            self._images[image] = config.get("Env") or []
-        return self._images[image]
+        return (self._image(image).get("Config") or {}).get("Env") or []
+
+    def _retagged(self, container: Json) -> Iterator[str]:
+        """Yield a line if a move would change the version, which a database may not survive."""
+        name, id = container["Config"]["Image"], container["Image"]
+        if self._image(name).get("Id", id) != id:
+            yield (
+                f"{name} is no longer the image that it runs: run `docker tag {id} {name}` and "
+                "`shoal migrate node`, or update it with `docker compose up -d --force-recreate`"
+            )
 
     def _task(self, service: str, slot: int, container: Json) -> Task:
         state = container["State"]

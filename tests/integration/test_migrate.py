@@ -59,6 +59,7 @@ def test_a_compose_project_keeps_its_files_and_loses_no_request(both: Both, tmp_
     def up(service: str, *options: str) -> None:
         """Run a container with the labels that `docker compose up` gives it."""
         own = {"project": "blog", "service": service, "project.config_files": file}
+        own["oneoff"] = "False"
         given = (f"--label=com.docker.compose.{name}={text}" for name, text in own.items())
         name = f"--name=blog-{service}-1"
         both.cli("run", "-d", "--pull=never", "--no-healthcheck", name, *given, *options, "web:1")

@@ -34,6 +34,7 @@ class Docker(Client):
         (directory / "compose.yaml").write_text(FILE)
         own = {"project": "blog", "service": "db", "project.working_dir": str(directory)}
         own["project.config_files"] = "compose.yaml"
+        own["oneoff"] = "False"
         self.changes_left = -1
         self.others: list[Json] = []
         self.db: Json = {
@@ -58,7 +59,7 @@ class Docker(Client):
 
     def call(self, method: str, path: str, *, body: Any = None, query: Any = None, **_: Any) -> Any:
         if path.startswith("/images/"):
-            return {"Config": {"Env": ["PATH=/bin"]}}
+            return {"Id": "sha256:1", "Config": {"Env": ["PATH=/bin"]}}
         if method == "GET":
             found = {f"/containers/{one['Id']}/json": one for one in (self.db, *self.others)}
             return found.get(path) or [{"Id": one["Id"]} for one in found.values()]
@@ -125,7 +126,7 @@ def test_a_stopped_container_that_would_start_with_the_next_boot_is_refused(
     tmp_path: Path, service: str, policy: str, code: int, wakes: int
 ) -> None:
     docker = Docker(tmp_path)
-    other = copy.deepcopy(docker.db) | {"Id": "2", "Name": "/other"}
+    other: Json = copy.deepcopy(docker.db) | {"Id": "2", "Name": "/other"}
     other["Config"]["Labels"]["com.docker.compose.service"] = service
     other["State"] |= {"Running": False, "ExitCode": code}
     other["HostConfig"]["RestartPolicy"]["Name"] = policy
@@ -157,3 +158,18 @@ def test_a_container_gets_its_name_and_policy_back_after_kills(
     compose.start(docker, dict(docker.db))
     assert (docker.db["Name"], docker.db["HostConfig"]["RestartPolicy"]) == ("/blog-db-1", ALWAYS)
     assert docker.db["State"]["Running"]
+
+
+def test_a_container_that_only_has_an_image_of_the_project_is_no_replica(tmp_path: Path) -> None:
+    docker = Docker(tmp_path)
+    other: Json = copy.deepcopy(docker.db) | {"Id": "2", "Name": "/by-hand"}
+    other["Config"]["Labels"] = {compose.PROJECT: "blog", "com.docker.compose.service": "db"}
+    docker.others.append(other)
+    assert docker.world().old["blog_db"].containers == (docker.db,)
+
+
+def test_a_move_does_not_start_an_image_that_was_pulled_or_built_later(tmp_path: Path) -> None:
+    docker = Docker(tmp_path)
+    docker.db["Image"] = "sha256:0"
+    [problem] = obstacles.to_shoal(docker.world(), ["blog"])
+    assert "`docker tag sha256:0 blog-db`" in problem
