@@ -249,6 +249,9 @@ def deployments(ci: Pipeline, pebble: Pebble) -> Iterator[Visitors]:
 
 
 def deploy_while_the_leader_changes(ci: Pipeline) -> None:
+    # Only the leader is to change. With the default heartbeat, its restart would race against the
+    # three seconds after which its node is down, and with it a database that has no replica.
+    ci.shoal("swarm", "update", "--dispatcher-heartbeat=10s", admin=True)
     ci.project.set_version(2)
     ci.project.improve()
     leader = ci.cluster.leader()
