@@ -88,6 +88,8 @@ class MountRefs:
         Call `unmount_unused` next. Safe to repeat.
         """
         self._holders.get(name, set()).discard(holder)
+        if not self.is_held(name):
+            self._holders.pop(name, None)
 
     async def unmount_unused(self, name: str, content: MountSource, place: Path) -> None:
         """Unmount the volume if it has no users. Does nothing before `complete` was called.
@@ -96,7 +98,6 @@ class MountRefs:
         """
         async with self._locks.setdefault(name, asyncio.Lock()):
             if self._complete and not self._holders.get(name):
-                self._holders.pop(name, None)
                 await content.detach(place)
 
     async def move_mount(self, name: str, content: MountSource, place: Path) -> None:

@@ -54,9 +54,9 @@ class VolumeMounts:
 
     async def give_back(self, volume: Volume, holder: str) -> None:
         """Undo `take`, and unmount the volume if it has no other holder. Raises OSError."""
+        self._holds.give_back(volume.name, holder)
         if self._content(volume) is None:
             return
-        self._holds.give_back(volume.name, holder)
         unmount = partial(self._unmount_unused, volume)
         if volume.driver == LOCAL:
             await unmount()

@@ -8,6 +8,7 @@ import random
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -15,6 +16,7 @@ from common.clock import SystemClock
 from common.errors import NotFound
 from common.ids import Ids
 from worker.volumes import directories
+from worker.volumes.mount_refs import Mounted
 from worker.volumes.volume_service import Volumes
 
 pytestmark = pytest.mark.real_time
@@ -200,3 +202,21 @@ async def test_a_volume_is_gone_even_if_its_files_cannot_be_deleted(
     monkeypatch.setattr(directories, "remove_tree", refuse)
     await store.remove("data")
     assert not store.has("data")
+
+
+async def test_a_new_volume_has_no_users_of_an_earlier_one_with_its_name(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With `held`, a plugin would not be asked to mount the volume."""
+    monkeypatch.setattr(Mounted, "attach", attach := AsyncMock())
+    monkeypatch.setattr(Mounted, "detach", detach := AsyncMock())
+    store = volumes(tmp_path)
+    await store.open()
+    await store.create("data")
+    await store.adopt({"old": ["data"]})
+    await store.release(["data"], "old")
+    await store.remove("data")
+    await store.create("data", opts={"type": "tmpfs", "device": "tmpfs"})
+    async with store.held(["data"], "new"):
+        attach.assert_awaited_once_with(store.path("data"), held=False)
+    detach.assert_awaited_once()
