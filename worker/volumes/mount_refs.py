@@ -88,7 +88,7 @@ class MountRefs:
         Call `unmount_unused` next. Safe to repeat.
         """
         self._holders.get(name, set()).discard(holder)
-        if not self.is_held(name):
+        if not self._holders.get(name):
             self._holders.pop(name, None)
 
     async def unmount_unused(self, name: str, content: MountSource, place: Path) -> None:
@@ -114,9 +114,9 @@ class MountRefs:
             await run_in_thread_shielded(mount.replace_by_link, place, self._mounts)
             await content.attach(place, held=True)
 
-    def is_held(self, name: str) -> bool:
-        """Whether the volume has users now."""
-        return bool(self._holders.get(name))
+    def holders(self, name: str) -> frozenset[str]:
+        """Return the present users of the volume."""
+        return frozenset(self._holders.get(name, ()))
 
     def complete(self) -> None:
         """Allow unmounting from now on, because all users of volumes are recorded."""

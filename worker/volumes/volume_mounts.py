@@ -51,6 +51,12 @@ class VolumeMounts:
         """Keep the volume mounted for `holder`. Raises ShoalError, OSError."""
         if content := self._content(volume):
             await self._holds.take(volume.name, holder, content, self._place(volume))
+        else:
+            self._holds.note(volume.name, holder)
+
+    def holders(self, name: str) -> frozenset[str]:
+        """Return the containers and operations that can reach the volume's files now."""
+        return self._holds.holders(name)
 
     async def give_back(self, volume: Volume, holder: str) -> None:
         """Undo `take`, and unmount the volume if it has no other holder. Raises OSError."""
@@ -92,7 +98,7 @@ class VolumeMounts:
         a plain directory.
         """
         place = self._place(volume)
-        if not self._holds.is_held(volume.name):
+        if not self.holders(volume.name):
             await run_in_thread_shielded(mount.detach, place)
         elif volume.plain and await asyncio.to_thread(mount.is_mounted, place):
             raise Conflict(

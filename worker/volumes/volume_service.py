@@ -138,6 +138,7 @@ class Volumes:
         lock = self._busy.setdefault(name, asyncio.Lock())
         self._find(name)
         async with lock, self.held((name,), _FILLER):
+            others, uses = self._mounts.holders(name) - {_FILLER}, self._uses[name]
             empty = not await run_in_own_thread(partial(os.listdir, self.path(name)))
             # Mark only plain directories, because other volumes must not be emptied after a crash.
             marked = empty and self._find(name).plain
@@ -146,10 +147,10 @@ class Volumes:
                     await run_in_thread_shielded(self._directories.begin_filling, name)
                 yield
             except BaseException:
-                # Remove the incomplete copy. But keep the files if another container uses the
-                # volume, because it may have changed them.
+                # Remove the incomplete copy. But keep the files if another container has run with
+                # the volume meanwhile, because it may have changed them.
                 if marked:
-                    is_shared, directories = len(self._in_use(name)) > 1, self._directories
+                    is_shared, directories = others or self._uses[name] != uses, self._directories
                     end = directories.end_filling if is_shared else directories.empty_half_filled
                     self._unfinished[name] = end
                     with contextlib.suppress(OSError):  # the first error says more

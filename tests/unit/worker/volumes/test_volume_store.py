@@ -220,3 +220,26 @@ async def test_a_new_volume_has_no_users_of_an_earlier_one_with_its_name(
     async with store.held(["data"], "new"):
         attach.assert_awaited_once_with(store.path("data"), held=False)
     detach.assert_awaited_once()
+
+
+@pytest.mark.parametrize("other", ["waits", "has ended", "runs", "is adopted", "runs meanwhile"])
+async def test_half_a_copy_stays_only_if_another_container_could_write(
+    tmp_path: Path, other: str
+) -> None:
+    ids = Ids(random.Random(1))
+    store = Volumes(tmp_path, SystemClock(), ids, lambda *_: None, lambda _: ["own", "other"])
+    await store.open()
+    await store.create("data")
+    await store.adopt({"other": ["data"]} if other == "is adopted" else {})
+    if other in ("runs", "has ended"):
+        await store.hold(["data"], "other")
+    if other == "has ended":
+        await store.release(["data"], "other")
+    with contextlib.suppress(OSError):
+        async with store.filling("data"):
+            (store.path("data") / "half").touch()
+            if other == "runs meanwhile":
+                await store.hold(["data"], "other")
+            await store.release(["data"], "other")
+            raise OSError("the disk is full")
+    assert os.listdir(store.path("data")) == ([] if other in ("waits", "has ended") else ["half"])
