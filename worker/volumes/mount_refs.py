@@ -59,6 +59,7 @@ class MountRefs:
         """
         self._mounts = mounts
         self._holders: dict[str, set[str]] = {}
+        self._lost: set[str] = set()  # volumes whose broken mount is removed, but not replaced yet
         self._complete = False  # whether all present users of volumes are recorded
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
@@ -74,12 +75,14 @@ class MountRefs:
         """
         async with self._locks.setdefault(name, asyncio.Lock()):
             # If a driver serves the files itself and was restarted, its earlier mount is broken.
-            is_lost = await remove_lost(await asyncio.to_thread(mount.mount_point, place))
+            if await remove_lost(await asyncio.to_thread(mount.mount_point, place)):
+                self._lost.add(name)
             if not await asyncio.to_thread(mount.is_mounted, place):
                 if self._mounts is not None:
                     await run_in_thread_shielded(mount.replace_by_link, place, self._mounts)
                 others = self._holders.get(name, set()) - {holder}
-                await content.attach(place, held=bool(others) and not is_lost)
+                await content.attach(place, held=bool(others) and name not in self._lost)
+            self._lost.discard(name)
             self.note(name, holder)
 
     def give_back(self, name: str, holder: str) -> None:

@@ -13,9 +13,9 @@ from unittest.mock import AsyncMock
 import pytest
 
 from common.clock import SystemClock
-from common.errors import NotFound
+from common.errors import NotFound, Unavailable
 from common.ids import Ids
-from worker.volumes import directories
+from worker.volumes import directories, mount_refs
 from worker.volumes.mount_refs import Mounted
 from worker.volumes.volume_service import Volumes
 
@@ -243,3 +243,18 @@ async def test_half_a_copy_stays_only_if_another_container_could_write(
             await store.release(["data"], "other")
             raise OSError("the disk is full")
     assert os.listdir(store.path("data")) == ([] if other in ("waits", "has ended") else ["half"])
+
+
+async def test_a_lost_mount_is_made_anew_even_if_the_first_try_fails(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With `held`, the plugin's directory would be used, in which nothing is mounted any more."""
+    monkeypatch.setattr(mount_refs, "remove_lost", AsyncMock(side_effect=[True, False, False]))
+    refs, content = mount_refs.MountRefs(), AsyncMock()
+    content.attach.side_effect = [Unavailable("the plugin is down"), None, None]
+    refs.note("data", "first")
+    with pytest.raises(Unavailable):
+        await refs.take("data", "second", content, tmp_path)
+    await refs.take("data", "second", content, tmp_path)
+    await refs.take("data", "third", content, tmp_path)
+    assert [call.kwargs["held"] for call in content.attach.await_args_list] == [False, False, True]
