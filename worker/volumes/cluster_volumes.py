@@ -64,7 +64,8 @@ class _Place:
     """The state of one volume on this node.
 
     `is_mounted` is None until the plugin has mounted or unmounted the volume, and again after the
-    mount was lost.
+    mount was lost. It is also None during a call to the plugin, and after one that has failed,
+    which may have done half of its work.
     """
 
     def __init__(self, volume: NodeVolume) -> None:
@@ -276,6 +277,7 @@ class ClusterVolumes:
     async def _step(self, place: _Place) -> None:
         volume, directory = place.volume, self._directory / place.volume.id
         if place.is_wanted:
+            place.is_mounted = None
             await remove_lost(directory)  # otherwise, the plugin would fail
             await run_in_thread_shielded(
                 _prepare, directory, _Meta(volume.driver, volume.volume_id)
@@ -288,6 +290,7 @@ class ClusterVolumes:
             return
         if self._in_use(str(directory / csi_node.PUBLISHED)):
             raise Conflict("a container still uses it")
+        place.is_mounted = None
         await _unmount_and_remove(self._plugins, directory, _Meta(volume.driver, volume.volume_id))
         place.is_mounted = False
 

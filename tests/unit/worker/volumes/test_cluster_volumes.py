@@ -293,3 +293,27 @@ async def test_a_volume_that_is_mounted_at_the_last_moment_can_be_used(
         answers = iter([[("name-v1", "its plugin is busy")], []])
         monkeypatch.setattr(volumes, "_missing", lambda _: next(answers))
         await volumes.ready(task("v1"), 1)
+
+
+async def test_a_half_unmounted_volume_is_mounted_again_for_the_next_task(node: Node) -> None:
+    node.storage.broken.add("NodeUnstageVolume")
+    async with node.running() as volumes:
+        volumes.take(NodeVolumes(mounted=(volume(),)))
+        await volumes.ready(task("v1"))
+        volumes.take(NodeVolumes(leaving=(volume(),)))
+        await asyncio.sleep(1)
+        volumes.take(NodeVolumes(mounted=(volume(),)))
+        await volumes.ready(task("v1"))
+        assert node.storage.calls[-2:] == MOUNTED
+
+
+async def test_no_task_gets_a_volume_that_its_plugin_is_unmounting(node: Node) -> None:
+    node.storage.silent.add("NodeUnpublishVolume")
+    async with node.running() as volumes:
+        volumes.take(NodeVolumes(mounted=(volume(),)))
+        await volumes.ready(task("v1"))
+        volumes.take(NodeVolumes(leaving=(volume(),)))
+        await asyncio.sleep(1)
+        volumes.take(NodeVolumes(mounted=(volume(),)))
+        with pytest.raises(Conflict, match="not mounted in time"):
+            await volumes.ready(task("v1"), 1)
