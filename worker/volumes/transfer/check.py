@@ -6,6 +6,8 @@ Its functions block: call them in a thread.
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+import msgspec
+
 from common.errors import Conflict
 from worker.volumes.transfer.items import Data, DirectoryEnd, Entry, FileEnd
 from worker.volumes.transfer.reader import TreeItem, read_tree, shown
@@ -26,13 +28,21 @@ def check_tree(top: Path, told: Iterable[TreeItem]) -> Iterator[int]:
         other = next(expected, None)
         if isinstance(item, Entry):
             path.append(item.name)
-        if item != other:
+        if item != other and _unlabelled(item) != _unlabelled(other):
             place = shown(b"/".join(path[1:]))
             raise Conflict(f"the copy of {place} is wrong: {_difference(item, other)}; try again")
         if isinstance(item, FileEnd | DirectoryEnd) or item.kind not in ("file", "folder"):
             path.pop()
     if next(expected, None) is not None:
         raise Conflict("the copy lacks files; try again")
+
+
+def _unlabelled(item: TreeItem | None) -> TreeItem | None:
+    """Return `item` without its SELinux label, which a node with SELinux gives to every file."""
+    if not isinstance(item, Entry):
+        return item
+    xattrs = tuple(pair for pair in item.xattrs if pair[0] != b"security.selinux")
+    return msgspec.structs.replace(item, xattrs=xattrs)
 
 
 def _difference(item: TreeItem, other: TreeItem | None) -> str:

@@ -257,3 +257,18 @@ def test_a_part_of_a_file_that_the_disk_cannot_read_is_not_taken_for_a_hole(
     monkeypatch.setattr(os, "lseek", fail)
     with pytest.raises(OSError, match="Input/output error"):
         list(read_tree(tmp_path))
+
+
+def test_the_check_accepts_only_the_attribute_that_selinux_adds(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "file").touch()
+    names: list[str] = []
+    monkeypatch.setattr(os, "listxattr", lambda *_, **__: names)
+    monkeypatch.setattr(os, "getxattr", lambda *_, **__: b"system_u:object_r:var_lib_t:s0\0")
+    sent_items = list(read_tree(tmp_path))
+    names.append("security.selinux")
+    list(check_tree(tmp_path, sent_items))
+    names.append("user.note")
+    with pytest.raises(Conflict, match="xattrs"):
+        list(check_tree(tmp_path, sent_items))
