@@ -223,7 +223,8 @@ class VolumeRequestHandler:
             finally:
                 await run_in_thread_shielded(steps.close)
         except BaseException:
-            await run_in_thread_shielded(copy.close)
+            with contextlib.suppress(OSError):  # a full disk refuses what is still buffered
+                await run_in_thread_shielded(copy.close)
             await run_in_thread_shielded(incoming.remove, self._volumes.root, request.move_id)
             raise
 

@@ -29,7 +29,7 @@ from common.protocol.local_volumes import (
     VolumeReply,
     VolumeRequest,
 )
-from worker.volumes import volume_requests
+from worker.volumes import incoming, volume_requests
 from worker.volumes.offers import VolumeOffers
 from worker.volumes.transfer.items import End, Failed, Parser
 from worker.volumes.volume_requests import VolumeRequestHandler
@@ -357,3 +357,14 @@ async def test_a_copy_that_was_deleted_only_in_part_does_not_become_a_volume(
     monkeypatch.setattr(shutil, "rmtree", fail)
     assert "Input/output error" in (await new.ask(DISCARD, "data")).error
     assert "the copy of volume data is gone" in (await new.ask(PLACE, "data")).error
+
+
+async def test_a_copy_is_deleted_even_if_the_full_disk_refuses_its_last_bytes(
+    nodes: list[Node], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old, new = nodes
+    await old.ask(OFFER, "data", peer="new")
+    full = Path("/dev/full")
+    monkeypatch.setattr(incoming, "open", lambda _, mode: full.open(mode), raising=False)
+    assert "No space" in (await new.ask(FETCH, "data", peer="old")).error
+    assert os.listdir(new.directory) == []
