@@ -244,6 +244,7 @@ class VolumeRequestHandler:
                 containers=tuple(self._containers_of(volume.name)),
             )
             for volume in found
+            if self._volumes.has(volume.name)
         )
         return VolumeReply(
             request_id=request.request_id,
@@ -261,7 +262,7 @@ class VolumeRequestHandler:
         sizes = {}
         async with at_most(SIZES_S):
             for volume in volumes:
-                if volume.plain:
+                if volume.plain and self._volumes.has(volume.name):
                     path = self._volumes.path(volume.name)
                     count = partial(measure, path, holes=False)
                     with contextlib.suppress(OSError):

@@ -368,3 +368,17 @@ async def test_a_copy_is_deleted_even_if_the_full_disk_refuses_its_last_bytes(
     monkeypatch.setattr(incoming, "open", lambda _, mode: full.open(mode), raising=False)
     assert "No space" in (await new.ask(FETCH, "data", peer="old")).error
     assert os.listdir(new.directory) == []
+
+
+async def test_volumes_are_listed_even_if_one_is_removed_meanwhile(
+    nodes: list[Node], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old, _ = nodes
+    await old.volumes.create("later")
+
+    async def remove_and_run(work: Any) -> Any:
+        await old.volumes.remove("later", force=True)
+        return work()
+
+    monkeypatch.setattr(volume_requests, "run_in_own_thread", remove_and_run)
+    assert [(one.name, one.size) for one in (await old.ask(LIST)).volumes] == [("data", 7)]
