@@ -66,6 +66,7 @@ class VolumeOffers:
         uses = self._volumes.uses(name)
         pieces = _pieces(offer.volume, self._volumes)
         try:
+            self._check_unused(name)
             while piece := await run_in_thread_shielded(next, pieces, b""):
                 yield piece
             self._check_unused(name)

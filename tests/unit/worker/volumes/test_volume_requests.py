@@ -382,3 +382,16 @@ async def test_volumes_are_listed_even_if_one_is_removed_meanwhile(
 
     monkeypatch.setattr(volume_requests, "run_in_own_thread", remove_and_run)
     assert [(one.name, one.size) for one in (await old.ask(LIST)).volumes] == [("data", 7)]
+
+
+async def test_a_container_that_starts_between_offer_and_copy_fails_the_copy(
+    nodes: list[Node],
+) -> None:
+    old, _ = nodes
+    await old.ask(OFFER, "data", peer="new")
+    old.running.append("shell")
+    stream = b""
+    async for piece in old.offers.read("m", "new"):
+        stream += piece
+        old.running.clear()
+    assert isinstance(list(Parser().feed(stream))[-1], Failed)
