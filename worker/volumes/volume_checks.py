@@ -72,9 +72,10 @@ def check_same(known: Volume, driver: str, given: dict[str, str], as_is: bool) -
         raise Conflict(
             f"volume {name} exists with other options: remove it, or leave the options out"
         )
+    # Only the names, because the values may contain passwords.
+    differing = sorted({key for key, _ in given.items() ^ known.options.items()})
     _log.warning(
-        "volume %s exists with the options %s, so the options %s are ignored",
+        "volume %s exists with other options (%s), so the new ones are ignored",
         name,
-        known.options,
-        given,
+        ", ".join(differing),
     )

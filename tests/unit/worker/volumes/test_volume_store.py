@@ -258,3 +258,15 @@ async def test_a_lost_mount_is_made_anew_even_if_the_first_try_fails(
     await refs.take("data", "second", content, tmp_path)
     await refs.take("data", "third", content, tmp_path)
     assert [call.kwargs["held"] for call in content.attach.await_args_list] == [False, False, True]
+
+
+async def test_the_warning_about_ignored_options_shows_no_password(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    store = volumes(tmp_path)
+    await store.open()
+    for password in ("secret1", "secret2"):
+        opts = {"type": "cifs", "device": "//nas/data", "o": f"password={password}"}
+        await store.create("data", opts=opts, as_is=True)
+    assert "are ignored" in caplog.text
+    assert "secret" not in caplog.text
