@@ -65,9 +65,10 @@ class Reactor:
         """
         while self.running:
             wait = self._timers[0][0] - time.monotonic() if self._timers else -1.0
-            for fd, events in self._epoll.poll(max(wait, 0.0) if self._timers else -1.0, 256):
-                handler = self._handlers.get(fd)
-                if handler is not None:  # another handler may just have closed this descriptor
+            ready = self._epoll.poll(max(wait, 0.0) if self._timers else -1.0, 256)
+            for fd, events, handler in [(*one, self._handlers.get(one[0])) for one in ready]:
+                # Another handler may just have closed this descriptor, and reused its number.
+                if handler is not None and handler is self._handlers.get(fd):
                     handler(events)
             now = time.monotonic()
             while self._timers and self._timers[0][0] <= now:
