@@ -1,8 +1,6 @@
 """Route of /build: builds images from Dockerfiles, as Docker's classic builder does."""
 
 import asyncio
-import base64
-import binascii
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any
@@ -151,12 +149,7 @@ def _name(text: str) -> Reference:
 
 def _credentials(request: web.Request) -> dict[str, RegistryAuth]:
     """Return the logins in the `X-Registry-Config` header, by registry. Raises Invalid."""
-    text = request.headers.get("X-Registry-Config", "")
-    try:
-        raw = base64.urlsafe_b64decode(text + "=" * (-len(text) % 4))
-        return msgspec.json.decode(raw or b"{}", type=dict[str, RegistryAuth] | None) or {}
-    except (binascii.Error, ValueError, RecursionError) as error:
-        raise Invalid("X-Registry-Config is not base64 of a JSON object") from error
+    return params.json_header(request, "X-Registry-Config", dict[str, RegistryAuth]) or {}
 
 
 async def _silent(item: dict[str, Any]) -> None:

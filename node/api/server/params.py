@@ -5,7 +5,6 @@ structures, so an unknown field is only refused if it has a value.
 """
 
 import base64
-import binascii
 import datetime as dt
 import enum
 import functools
@@ -372,12 +371,24 @@ def registry_auth(request: web.Request) -> RegistryAuth | None:
 
     An unreadable header counts as no login, as with Docker: some clients send a placeholder.
     """
-    text = request.headers.get("X-Registry-Auth", "")
+    try:
+        return json_header(request, "X-Registry-Auth", RegistryAuth)
+    except Invalid:
+        return None
+
+
+def json_header(request: web.Request, name: str, kind: type[T]) -> T | None:
+    """Decode the base64 of JSON in a header as `kind`. Return None if it is not given.
+
+    Unknown fields are ignored. Raises Invalid.
+    """
+    text = request.headers.get(name, "")
     try:
         raw = base64.urlsafe_b64decode(text + "=" * (-len(text) % 4))
-        return msgspec.json.decode(raw, type=RegistryAuth | None) if raw else None
-    except (binascii.Error, ValueError, msgspec.DecodeError, RecursionError):
-        return None
+        data = _cleaned(msgspec.json.decode(raw or b"null"), kind)
+        return None if data is None else msgspec.convert(data, kind)
+    except (ValueError, msgspec.DecodeError, RecursionError) as error:
+        raise Invalid(f"{name} is not base64 of a JSON object") from error
 
 
 def json_query(request: web.Request, name: str, kind: type[T]) -> T | None:

@@ -228,3 +228,20 @@ def test_json_in_headers_and_parameters_may_not_be_nested_deeply() -> None:
         build.asked(make_mocked_request("POST", "/build", headers=header))
     with pytest.raises(Invalid, match="platform"):
         platforms.described(deep)
+
+
+@pytest.mark.parametrize(
+    "login",
+    [
+        b'{"ServerAddress": "Lan", "Username": "a", "Password": "b"}',
+        b'{"username": "a", "password": "b", "email": "c", "serveraddress": null}',
+    ],
+    ids=["credential helper", "login at Docker Hub"],
+)
+def test_the_registry_logins_of_docker_py_are_read(login: bytes) -> None:
+    plain = {"X-Registry-Auth": login, "X-Registry-Config": b'{"Lan": %s}' % login}
+    headers = {name: base64.urlsafe_b64encode(text).decode() for name, text in plain.items()}
+    sent = make_mocked_request("POST", "/x", headers=headers)
+    for found in (params.registry_auth(sent), build._credentials(sent)["Lan"]):
+        assert found is not None
+        assert (found.username, found.password) == ("a", "b")
