@@ -148,8 +148,9 @@ def prune_during_an_update(machine):
     assert machine.api.post("/containers/prune")["ContainersDeleted"]
     assert not machine.api.post("/images/prune", filters={"dangling": ["false"]})["ImagesDeleted"]
     assert not machine.api.post("/networks/prune")["NetworksDeleted"]
+    machine.api.post("/volumes/create", {"Name": "unused"})
     gone = machine.api.post("/volumes/prune", filters={"all": ["true"]})["VolumesDeleted"]
-    assert ("w" in gone, "new" in gone) == (True, False)
+    assert ("unused" in gone, "w" in gone, "new" in gone) == (True, False, False)
     container = tasks(machine)[old]["Status"]["ContainerStatus"]["ContainerID"]
     machine.api.post(f"/containers/{container}/kill")
     wait_until(lambda: bool(running(machine)), "the new task runs", 60)

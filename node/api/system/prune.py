@@ -116,6 +116,8 @@ class PruneRoutes:
             volume["Name"]
             for volume in volumes.list()
             if not volumes.users(volume["Name"]) and not warnings([volume])
+            # Without its options, the name would mean an empty directory at its next use.
+            if not volume.get("Options")
             if every or ANONYMOUS in (volume["Labels"] or {})
             if _labelled(volume["Labels"] or {}, wanted)
         ]

@@ -287,3 +287,13 @@ def test_a_hello_has_room_for_all_volumes_or_the_node_says_why_not() -> None:
     validate.hello(hello(50_000))
     with pytest.raises(ShoalError, match="200000 named volumes are too many"):
         session._check_size(hello(200_000))
+
+
+async def test_no_prune_takes_a_volume_with_options(node: Node) -> None:
+    await node.volumes.create("disk", opts={"type": "none", "o": "bind", "device": "/srv/db"})
+    await node.volumes.protect("disk")
+    engine = SimpleNamespace(volumes=node.volumes, events=EventBus(SystemClock()))
+    request = make_mocked_request("POST", "/volumes/prune")
+    request[API_VERSION_ASKED] = (1, 41)
+    await PruneRoutes(SimpleNamespace(engine=engine, task_needs=TaskNeeds)).volumes(request)
+    assert [volume.name for volume in node.volumes.records()] == ["disk"]
