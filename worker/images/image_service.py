@@ -442,6 +442,18 @@ class Images:
             self._catalog.publish("tag", found[0][0].id, {"name": name.familiar})
         return found[0][0].id
 
+    async def tagged_platforms(self) -> set[str]:
+        """Return the ids of all images that a push of a multi-platform tag would send.
+
+        Only one of them has the tag. Tags that were only pulled do not count.
+        """
+        index, ids = self._store.index, set[str]()
+        for record in (index.images[id] for id in set(index.tags.values())):
+            if record.manifests and not record.pulled:
+                found = await asyncio.to_thread(several_platforms.members, self._store, record)
+                ids.update(member.id for member, _ in (found[1] if found else ()))
+        return ids
+
     async def remove(
         self,
         ref: str,

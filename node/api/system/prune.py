@@ -75,11 +75,18 @@ class PruneRoutes:
         until = _until(wanted, self._daemon.clock.now())
         dangling = _flag(wanted, "dangling", default=True)
         before, gone = images.layer_sizes(), []
-        for image in images.list():
-            old = until is None or image.created < until
-            if (dangling and image.repo_tags) or not old or self._is_used(image):
-                continue
-            if _labelled(image.config.labels or {}, wanted):
+        found = [
+            image
+            for image in images.list()
+            if until is None or image.created < until
+            if _labelled(image.config.labels or {}, wanted)
+        ]
+        for image in found:
+            if image.repo_tags and not dangling and not self._is_used(image):
+                gone += await self._remove(image)
+        needed = await images.tagged_platforms()  # of the tags that are left
+        for image in found:
+            if not image.repo_tags and image.id not in needed and not self._is_used(image):
                 gone += await self._remove(image)
         # Layers that the build cache uses stay until the build cache is pruned.
         freed = sum(size for layer, size in before.items() if not images.has_layer(layer))

@@ -4,6 +4,7 @@ import datetime as dt
 import json
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock
 from urllib.parse import quote
 
 import pytest
@@ -50,6 +51,7 @@ async def test_image_prune_removes_images_that_have_lost_their_tag() -> None:
     images = SimpleNamespace(
         list=lambda: [image("used"), image("old"), image("new", "web:1")],
         layer_sizes=lambda: {"kept by a build": 1, "gone": 2, "of others": 4},
+        tagged_platforms=AsyncMock(return_value=set()),
         has_layer=lambda layer: layer != "gone",
         remove=remove,
     )
@@ -199,7 +201,9 @@ async def test_all_prune_requests_accept_the_filters_of_system_prune(kind: str, 
     engine = SimpleNamespace(list=lambda all: [], events=EventBus(SystemClock()))
     daemon = SimpleNamespace(
         engine=engine,
-        images=SimpleNamespace(list=list, layer_sizes=dict),
+        images=SimpleNamespace(
+            list=list, layer_sizes=dict, tagged_platforms=AsyncMock(return_value=set())
+        ),
         networks=SimpleNamespace(local=SimpleNamespace(all=list)),
         builds=SimpleNamespace(prune=prune),
         clock=SystemClock(),
@@ -273,6 +277,7 @@ async def test_pruning_keeps_what_a_task_needs_that_does_not_run_yet(kind, gone)
             list=lambda: named("web:1", "web:2", repo_tags=()),
             get=lambda ref: named(ref)[0],
             layer_sizes=dict,
+            tagged_platforms=AsyncMock(return_value=set()),
             remove=remove,
         ),
         networks=SimpleNamespace(
