@@ -8,6 +8,7 @@ daemon does the same.
 
 import contextlib
 import datetime as dt
+from collections.abc import Sequence
 from typing import Any
 
 from aiohttp import web
@@ -103,10 +104,15 @@ class PruneRoutes:
         return False
 
     async def _remove(self, image: Image) -> list[dict[str, str]]:
+        def users(image_id: str) -> Sequence[str]:
+            # The store calls this with its lock, so no tag can come between check and removal.
+            if set(self._daemon.images.get(image_id).repo_tags) - set(image.repo_tags):
+                raise Conflict(f"image {image_id} has got a new tag")
+            return self._daemon.engine.references.image_users(image_id)
+
         try:
-            users = self._daemon.engine.references.image_users
             return await self._daemon.images.remove(image.id, force=True, in_use=users)
-        except (NotFound, Conflict):  # the image was removed or used meanwhile
+        except (NotFound, Conflict):  # the image was removed, tagged or used meanwhile
             return []
 
     async def volumes(self, request: web.Request) -> web.StreamResponse:

@@ -49,3 +49,16 @@ async def test_all_platforms_of_an_image_stay_as_long_as_its_tag(images: Images)
     await images.join(joined, [parse("web:1")])
     assert await left_by_prune(images) == set(joined)
     assert await left_by_prune(images, '{"dangling":["false"]}') == set()
+
+
+async def test_an_image_that_is_tagged_during_a_prune_stays(
+    images: Images, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    image, remove = await imported(images, "amd64"), images.remove
+
+    async def tag_first(ref: str, **options: Any) -> object:
+        await images.tag(image, "web")
+        return await remove(ref, **options)
+
+    monkeypatch.setattr(images, "remove", tag_first)
+    assert await left_by_prune(images) == {image}
