@@ -57,6 +57,9 @@ class ExecRoutes:
         except (ExecFailed, Conflict) as error:
             if options.detach:
                 raise
+            state = engine.execs.inspect(exec_id)
+            if not state["Running"] and state["ExitCode"] is None:
+                raise  # clients would take the missing exit code for 0
             # As in Docker, an attached client reads the error as output, and then asks for the exit
             # code. Compose starts some processes twice, and treats any other response as a failure.
             told = NullStdio(((1, f"{error}\r\n".encode()),))

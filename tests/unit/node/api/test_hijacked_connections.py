@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import uvloop
 from aiohttp import ClientSession, UnixConnector, web
+from aiohttp.test_utils import TestClient, TestServer
 
 from common.errors import Conflict
 from node.api.containers.exec import ExecRoutes
@@ -180,7 +181,8 @@ async def test_starting_an_exec_twice_sends_the_error_as_its_output(
     async def refuse(exec_id: str, **_: bool) -> None:
         raise Conflict(f"exec {exec_id} has been started already")
 
-    daemon: Any = SimpleNamespace(engine=SimpleNamespace(execs=SimpleNamespace(start=refuse)))
+    execs = SimpleNamespace(start=refuse, inspect=lambda _: {"Running": True, "ExitCode": None})
+    daemon: Any = SimpleNamespace(engine=SimpleNamespace(execs=execs))
     app = web.Application()
     app.router.add_post("/start/{id}", ExecRoutes(daemon).start)
     runner = web.AppRunner(app)
@@ -197,3 +199,15 @@ async def test_starting_an_exec_twice_sends_the_error_as_its_output(
                 told = frame(1, b"exec e1 has been started already\r\n")
                 assert (answer.status, await answer.read()) == (200, told)
     await runner.cleanup()
+
+
+async def test_the_start_of_an_exec_that_gets_no_exit_code_fails() -> None:
+    async def refuse(exec_id: str, **_: bool) -> None:
+        raise Conflict("container c is not running")
+
+    execs = SimpleNamespace(start=refuse, inspect=lambda _: {"Running": False, "ExitCode": None})
+    daemon: Any = SimpleNamespace(engine=SimpleNamespace(execs=execs))
+    app = web.Application()
+    app.router.add_post("/start/{id}", ExecRoutes(daemon).start)
+    async with TestClient(TestServer(app)) as client, client.post("/start/e1", json={}) as answer:
+        assert not answer.ok
