@@ -287,7 +287,7 @@ def addresses(row: dict[str, Any], given: Iterable[str]) -> dict[str, Any]:
     taken = [ip_interface(text) for text in given]
     for config in row["IPAM"]["Config"] or ():
         subnet = ip_network(config["Subnet"])
-        pool = ip_network(config.get("IPRange") or subnet)
+        pool = ip_network(config.get("IPRange") or subnet, strict=False)
         used = {address.ip for address in taken if address.ip in subnet}
         own = [config.get("Gateway"), *(config.get("AuxiliaryAddresses") or {}).values()]
         used |= {ip_address(text.partition("/")[0]) for text in own if text}

@@ -6,6 +6,7 @@ from common.model.node import NodeStatus
 from common.model.service import Endpoint, VirtualIP
 from common.model.task import NetworkAttachment, TaskState
 from node.api.network_peers import used_addresses, users
+from node.api.networks import addresses
 from tests.support import build
 from tests.support.memory_proposer import memory_store
 
@@ -45,3 +46,9 @@ async def test_network_inspect_shows_services_tasks_and_nodes_of_an_overlay() ->
             }
         },
     }
+
+
+def test_addresses_are_counted_in_a_range_with_host_bits() -> None:
+    row = {"IPAM": {"Config": [{"Subnet": "10.0.5.0/24", "IPRange": "10.0.5.100/28"}]}}
+    found = addresses(row, ["10.0.5.96/24"])["IPAM"]["Subnets"]
+    assert found == {"10.0.5.0/24": {"IPsInUse": 3, "DynamicIPsAvailable": 15}}
