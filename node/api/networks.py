@@ -81,7 +81,7 @@ class NetworkRoutes:
         if here is None:
             return shown(find(self._overlays({}), ref))
         with contextlib.suppress(NotFound):
-            return shown(find(self._ingress(), ref))
+            return shown(self._among(self._ingress(), ref))
         # The cluster's store has no networks such as `host`. But clients ask whether a network
         # exists before they attach a service to it.
         if ref in ON_EVERY_NODE:
@@ -147,7 +147,7 @@ class NetworkRoutes:
     async def _remove(self, request: web.Request) -> web.StreamResponse:
         ref = request.match_info["id"]
         with contextlib.suppress(NotFound):
-            ref = find(self._ingress(), ref)["Name"]
+            ref = self._among(self._ingress(), ref)["Name"]
         await leading_manager(self._daemon).api.networks.remove(ref)
         return web.Response(status=204)
 
@@ -194,12 +194,16 @@ class NetworkRoutes:
         return [] if restricted_caller() else self._daemon.networks.list()
 
     def _of_node(self, ref: str) -> dict[str, Any]:
-        """Return this node's network with the name or id `ref`. Raises NotFound.
+        """Return this node's network with the name or id `ref`. Raises NotFound."""
+        return self._among(self._own(), ref)
+
+    def _among(self, rows: list[dict[str, Any]], ref: str) -> dict[str, Any]:
+        """Return the network in `rows` with the name or id `ref`. Raises NotFound.
 
         The beginning of an id is enough, unless several ids begin with `ref`, or `ref` is also the
         full name of a cluster network.
         """
-        row = find(self._own(), ref)
+        row = find(rows, ref)
         begins = ref not in (row["Id"], row["Name"])
         if begins and any(ref == other["Name"] for other in self._overlays({})):
             raise NotFound(f"network {ref} not found")
