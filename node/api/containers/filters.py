@@ -53,7 +53,7 @@ def _check_values(wanted: Filters) -> None:
 
 def _checks(daemon: Backend) -> dict[str, Callable[[Container, str], bool]]:
     return {
-        "id": lambda c, value: c.id.startswith(value),
+        "id": lambda c, value: bool(value) and c.id.startswith(value),
         "name": lambda c, value: name_matches(value, c.name) or name_matches(value, f"/{c.name}"),
         "status": lambda c, value: c.state == value,
         "exited": lambda c, value: _exited(c) and c.exit_code == int(value),
@@ -105,7 +105,7 @@ def _in_network(container: Container, ref: str) -> bool:
 
 
 def _has_volume(container: Container, value: str) -> bool:
-    return any(
+    return bool(value) and any(
         value in (point.name, point.source, point.destination)
         for point in container.record.mounts
         if point.type != "tmpfs"

@@ -257,3 +257,10 @@ def test_the_ancestor_filter_includes_only_child_images_built_here() -> None:
     found = container_filters.selected(daemon, boxes, {"ancestor": ["base"]})
     assert [one.image_id for one in found] == ["base", "built", "committed and pushed"]
     assert container_filters.selected(daemon, boxes, {"ancestor": ["nowhere"]}) == []
+
+
+@pytest.mark.parametrize("name", ["id", "volume"])
+def test_an_empty_id_or_volume_matches_no_container(name: str) -> None:
+    bind = SimpleNamespace(type="bind", name="", source="/srv", destination="/data")
+    box: Any = SimpleNamespace(id="c1", record=SimpleNamespace(mounts=[bind]))
+    assert container_filters.selected(cast(Any, None), [box], {name: [""]}) == []
