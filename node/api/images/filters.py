@@ -22,7 +22,9 @@ def selected(daemon: Backend, wanted: params.Filters) -> list[Image]:
     images, now = daemon.images, daemon.clock.now()
     patterns = [_pattern(text) for text in wanted.get("reference", ())]
     checks: dict[str, Callable[[Image, str], bool]] = {
-        "reference": lambda image, _: any(_refers(tag, patterns) for tag in image.repo_tags),
+        "reference": lambda image, _: any(
+            _refers(name, patterns) for name in (*image.repo_tags, *image.repo_digests)
+        ),
         "dangling": lambda image, value: parse_bool("dangling", value) == (not image.repo_tags),
         "label": lambda image, value: has_label(image.config.labels or {}, value),
         "before": lambda image, value: image.created < images.get(value).created,
@@ -41,7 +43,11 @@ def selected(daemon: Backend, wanted: params.Filters) -> list[Image]:
 def _named(image: Image, patterns: list[re.Pattern[str]]) -> Image:
     tags = tuple(tag for tag in image.repo_tags if _refers(tag, patterns))
     repositories = {tag.rpartition(":")[0] for tag in tags}
-    digests = tuple(one for one in image.repo_digests if one.partition("@")[0] in repositories)
+    digests = tuple(
+        one
+        for one in image.repo_digests
+        if one.partition("@")[0] in repositories or _refers(one, patterns)
+    )
     return replace(image, repo_tags=tags, repo_digests=digests)
 
 
@@ -55,7 +61,12 @@ def _pattern(text: str) -> re.Pattern[str]:
         raise Invalid(f"invalid filter 'reference={text[:80]}': {error}") from error
 
 
-def _refers(tag: str, patterns: Iterable[re.Pattern[str]]) -> bool:
-    """Whether one of `patterns` matches `tag` or its repository."""
-    repository = tag.rpartition(":")[0]
-    return any(pattern.match(tag) or pattern.match(repository) for pattern in patterns)
+def _refers(name: str, patterns: Iterable[re.Pattern[str]]) -> bool:
+    """Whether one of `patterns` matches `name`, which has a tag or digest, or its repository."""
+    repository = name.rpartition("@" if "@" in name else ":")[0]
+    return any(
+        pattern.match(repository)
+        # A pattern for tags, such as `*:1*`, does not mean the digits of a digest.
+        or (("@" in name) == ("@" in pattern.pattern) and pattern.match(name))
+        for pattern in patterns
+    )

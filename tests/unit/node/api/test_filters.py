@@ -264,3 +264,12 @@ def test_an_empty_id_or_volume_matches_no_container(name: str) -> None:
     bind = SimpleNamespace(type="bind", name="", source="/srv", destination="/data")
     box: Any = SimpleNamespace(id="c1", record=SimpleNamespace(mounts=[bind]))
     assert container_filters.selected(cast(Any, None), [box], {name: [""]}) == []
+
+
+@pytest.mark.parametrize("pattern", ["web", "web@sha256:1"])
+def test_the_reference_filter_finds_images_that_were_pulled_by_digest(pattern: str) -> None:
+    images = SimpleNamespace(list=lambda: [pulled()])
+    daemon: Any = SimpleNamespace(images=images, clock=SystemClock())
+    found = image_filters.selected(daemon, {"reference": [pattern]})
+    assert [image.repo_digests for image in found] == [("web@sha256:1",)]
+    assert image_filters.selected(daemon, {"reference": ["*:1"]}) == []
