@@ -16,7 +16,7 @@ from worker.images.store.image import Image
 def selected(daemon: Backend, wanted: params.Filters) -> list[Image]:
     """Return the images that match the filters. Raises Invalid, NotFound.
 
-    An image must match all values of `label`, and at least one value of every other filter. With
+    An image must match at least one value of `reference` and `dangling`, and all other values. With
     the filter `reference`, the returned images have only the names that match.
     """
     images, now = daemon.images, daemon.clock.now()
@@ -34,7 +34,7 @@ def selected(daemon: Backend, wanted: params.Filters) -> list[Image]:
     check_names(wanted, checks)
     found = images.list()
     for name, values in wanted.items():
-        every = all if name == "label" else any
+        every = all if name in ("label", "before", "since", "until") else any
         if values:
             found = [i for i in found if every(checks[name](i, value) for value in values)]
     return [_named(image, patterns) for image in found] if patterns else found

@@ -273,3 +273,10 @@ def test_the_reference_filter_finds_images_that_were_pulled_by_digest(pattern: s
     found = image_filters.selected(daemon, {"reference": [pattern]})
     assert [image.repo_digests for image in found] == [("web@sha256:1",)]
     assert image_filters.selected(daemon, {"reference": ["*:1"]}) == []
+
+
+def test_an_image_must_match_all_time_filters() -> None:
+    images = SimpleNamespace(list=lambda: [pulled()])
+    daemon: Any = SimpleNamespace(images=images, clock=SystemClock())
+    assert image_filters.selected(daemon, {"until": ["2026-01-03", "2026-01-04"]})
+    assert not image_filters.selected(daemon, {"until": ["2026-01-01", "2026-01-04"]})
