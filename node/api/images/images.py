@@ -16,7 +16,7 @@ from common.errors import Invalid, NotSupported, ShoalError, machine_errors
 from common.model.base import to_builtins
 from node.api.images import filters
 from node.api.images.platforms import check_descriptions, described
-from node.api.server import params
+from node.api.server import api_versions, params
 from node.api.server.api_versions import IMAGE, IMAGE_ROW
 from node.api.server.backend import Backend
 from node.api.server.route import Route, json_response
@@ -59,7 +59,10 @@ class ImageRoutes:
             raise Invalid(
                 "identity = 1 requires manifests = 1, as the identity is part of each manifest"
             )
-        found = filters.selected(self._daemon, params.filters(request))
+        wanted = params.filters(request)
+        if (name := request.query.get("filter")) and api_versions.of(request) < (1, 41):
+            wanted.setdefault("reference", []).append(name)
+        found = filters.selected(self._daemon, wanted)
         shared = params.flag(request, "shared-size")
         sizes = self._daemon.images.layer_sizes(packed=False) if shared else None
         rows = summaries(self._daemon, found, sizes)

@@ -20,6 +20,8 @@ from node.api import networks
 from node.api.containers import filters as container_filters
 from node.api.images import filters as image_filters
 from node.api.images import registries
+from node.api.images.images import ImageRoutes
+from node.api.server.route import API_VERSION_ASKED
 from worker.engine.model.container import Container, ContainerRecord, State
 from worker.images.registry.search import SearchResult
 from worker.images.store.image import Image
@@ -280,3 +282,16 @@ def test_an_image_must_match_all_time_filters() -> None:
     daemon: Any = SimpleNamespace(images=images, clock=SystemClock())
     assert image_filters.selected(daemon, {"until": ["2026-01-03", "2026-01-04"]})
     assert not image_filters.selected(daemon, {"until": ["2026-01-01", "2026-01-04"]})
+
+
+@pytest.mark.parametrize(("version", "count"), [((1, 40), 1), ((1, 41), 2)])
+async def test_old_clients_filter_images_by_a_parameter(
+    version: tuple[int, int], count: int
+) -> None:
+    images = SimpleNamespace(list=lambda: [pulled("a:1"), pulled("b:1")])
+    engine = SimpleNamespace(list=lambda all: [])
+    daemon: Any = SimpleNamespace(images=images, engine=engine, clock=SystemClock())
+    request = make_mocked_request("GET", "/images/json?filter=a")
+    request[API_VERSION_ASKED] = version
+    answer = cast(web.Response, await ImageRoutes(daemon).index(request))
+    assert len(json.loads(answer.text or "")) == count
