@@ -20,6 +20,7 @@ from node.api.server import params
 from node.api.server.backend import Backend
 from node.api.server.route import Route, json_response, readable
 from node.api.server.streaming import send_tar, timestamp
+from worker.engine.config.container_settings import environment
 from worker.engine.filesystem.tar_writer import PathStat
 from worker.engine.model.container import Container
 from worker.images.commit_changes import apply
@@ -171,11 +172,16 @@ async def _config(request: web.Request) -> ContainerConfig | None:
 def image_settings(container: Container, own: ContainerConfig | None) -> dict[str, Any]:
     """Return the configuration of an image that is committed from `container`.
 
-    Values in `own` replace those of the container.
+    Values in `own` replace those of the container, but variables, labels, ports and volumes are
+    added to them.
     """
     names = [field.encode_name for field in msgspec.structs.fields(ImageConfig)]
     sent = to_builtins(own) if own is not None else {}
     known = to_builtins(container.config)
+    for name in ("Labels", "ExposedPorts", "Volumes"):
+        sent[name] = (known.get(name) or {}) | (sent.get(name) or {})
+    if own is not None and own.env:
+        sent["Env"] = list(environment(container.config.env or (), own.env))
     chosen = {name: sent.get(name) or known.get(name) for name in names}
     return {name: value for name, value in chosen.items() if value}
 

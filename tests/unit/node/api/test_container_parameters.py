@@ -1,12 +1,15 @@
 """Tests how values in container requests are read: detach keys, times, updates, columns of ps."""
 
 import datetime as dt
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
 from common.docker import detach_keys
 from common.errors import Invalid
-from common.model.container import HostConfig, RestartPolicy
+from common.model.container import ContainerConfig, HostConfig, RestartPolicy
+from node.api.containers.archive import image_settings
 from node.api.server import params
 from worker.engine import stats
 from worker.engine.config import devices
@@ -120,3 +123,9 @@ def test_top_shows_only_processes_of_the_container() -> None:
     }
     with pytest.raises(Invalid, match="PID"):
         stats.table("COMMAND\nsh\n", {"17"})
+
+
+def test_a_commit_adds_variables_and_labels_to_those_of_the_container() -> None:
+    box: Any = SimpleNamespace(config=ContainerConfig(env=("PATH=/x", "A=1"), labels={"a": "1"}))
+    found = image_settings(box, ContainerConfig(env=("A=2",), labels={"b": "2"}))
+    assert found == {"Env": ["A=2", "PATH=/x"], "Labels": {"a": "1", "b": "2"}}
