@@ -24,8 +24,7 @@ from node.api.server.streaming import send_tar, start
 from worker.images.store.image import Image
 from worker.images.store.manifest import platform
 
-# Highest number of progress messages that wait for a slow client. If there are more, the oldest are
-# dropped.
+# While this many messages wait for a slow client, updates of progress bars are dropped.
 PROGRESS_QUEUE = 256
 CHUNK = 1024 * 1024  # size of the pieces of an archive, in bytes
 
@@ -214,23 +213,20 @@ async def with_progress(
     """Run `work`, and send its progress reports as JSON objects.
 
     An error before the first report becomes an ordinary error response. A later error is sent as
-    the last object of the stream, as in Docker. If the client reads slowly, the oldest reports are
-    dropped.
+    the last object of the stream, as in Docker. If the client reads slowly, updates of progress
+    bars are dropped.
     """
-    queue: asyncio.Queue[dict[str, Any] | None] = asyncio.Queue(PROGRESS_QUEUE)
+    queue: asyncio.Queue[dict[str, Any] | None] = asyncio.Queue()
 
     def report(item: dict[str, Any]) -> None:
-        if queue.full():
-            queue.get_nowait()
-        queue.put_nowait(item)
+        if queue.qsize() < PROGRESS_QUEUE or not item.get("progressDetail"):
+            queue.put_nowait(item)
 
     async def run() -> None:
         try:
             with machine_errors():
                 await work(report)
         finally:
-            while queue.full():
-                queue.get_nowait()
             queue.put_nowait(None)
 
     task = asyncio.get_running_loop().create_task(run(), name="image work")
