@@ -168,7 +168,9 @@ class Builder:
                         found.append(of_image(self._images, name))
                         continue
                 auth = await request.client.credentials(parse(name))
-                pulled = await self._images.pull(name, auth, request.platform, user=request.user)
+                pulled = await self._images.pull(
+                    name, auth, request.platform, user=request.user, for_build=True
+                )
                 found.append(of_image(self._images, pulled.id))
             except ShoalError as error:
                 await report({"stream": f"[Warning] --cache-from {name} is left out: {error}\n"})

@@ -112,7 +112,9 @@ class BuildState(msgspec.Struct, frozen=True, kw_only=True):
         telling = asyncio.get_running_loop().create_task(tell(), name="progress of a pull")
         try:
             auth = await self.request.client.credentials(reference)
-            image = await self.images.pull(name, auth, platform, report, user=self.request.user)
+            image = await self.images.pull(
+                name, auth, platform, report, user=self.request.user, for_build=True
+            )
             await queue.put(None)
             await telling
         finally:

@@ -191,12 +191,17 @@ class Images:
         progress: Report | None = None,
         peers: Peers | None = None,
         user: str = "",
+        *,
+        for_build: bool = False,
     ) -> Image:
         """Pull an image from its registry.
 
         Layers are downloaded from other nodes (`peers`) if possible. `progress` is called with
         Docker's JSON messages. `user` owns the login `auth`; see `Record.users`. Raises NotFound
         (also for "access denied"), Forbidden, Unavailable, Invalid.
+
+        With `for_build`, an image for another platform gets no name. Tasks and later builds would
+        otherwise get it in place of the one for this machine.
         """
         reference, wanted = parse(ref), manifests.platform(platform)
         report = progress or _nothing
@@ -211,6 +216,8 @@ class Images:
                 raise
             by_digest = reference.with_digest(pulled.digest)
             named = [by_digest] if reference.digest else [reference, by_digest]
+            if for_build and wanted != manifests.platform():
+                named = []
             users = await self._users(pulled.record.id, by_digest, auth, user)
             before = self._store.index.tags.get(reference.key)
             await self._catalog.add(
@@ -226,7 +233,9 @@ class Images:
                 f"the specified platform: wanted {wanted}, actual: {pulled_image.platform}"
             )
             report({"status": warning})
-        same = not pulled.new and (before == pulled.record.id or bool(reference.digest))
+        same = not pulled.new and (
+            before == pulled.record.id or bool(reference.digest) or not named
+        )
         word = "Image is up to date" if same else "Downloaded newer image"
         report({"status": f"Status: {word} for {reference.familiar}"})
         self._catalog.publish("pull", reference.familiar, {"name": reference.familiar_repository})

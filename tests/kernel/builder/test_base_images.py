@@ -1,0 +1,73 @@
+"""Builds on images that a registry has for several platforms."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+from aiohttp import web
+from msgspec.structs import replace
+
+from common.clock import SystemClock
+from node.buildkit.frontend_attrs import asked
+from tests.kernel.images.test_faulty_registries import FaultyRegistry, faulty, images
+from tests.support.registry import TestImage, digest, index, layer
+from worker.agent.task_images import TaskImages
+from worker.background_tasks import BackgroundTasks
+from worker.builder.build import Builder
+from worker.builder.request import Request
+from worker.images.image_service import Images
+from worker.images.store.manifest import platform
+
+__all__ = ["faulty", "images"]
+
+pytestmark = pytest.mark.root
+OWN, OTHER = platform().architecture, "s390x"
+BOTH = f"linux/{OWN},linux/{OTHER}"
+BASES = {name: TestImage(layer({"f": name.encode()}), architecture=name) for name in (OWN, OTHER)}
+INDEX = index(*((image, name) for name, image in BASES.items()))
+
+
+class Node:
+    def __init__(self, images: Images, builder: Builder, base: str) -> None:
+        self.images, self._builder, self.base = images, builder, base
+        self.ids: list[str] = []
+
+    async def build(self, request: Request) -> str:
+        async def report(item: dict[str, Any]) -> None:
+            self.ids += [item["aux"]["ID"]] if "aux" in item else []
+
+        return await self._builder.build(request, None, report)
+
+
+@pytest.fixture
+async def node(faulty: FaultyRegistry, images: Images, tmp_path: Path) -> AsyncIterator[Node]:
+    served = {"1": INDEX, digest(INDEX): INDEX}
+    for image in BASES.values():
+        served |= {digest(image.manifest): image.manifest, **image.blobs}
+
+    async def answer(request: web.Request) -> web.Response:
+        body = served.get(request.path.rpartition("/")[2])
+        return web.Response(status=200 if body else 404, body=body)
+
+    faulty.before, background = answer, BackgroundTasks()
+    builder = Builder(cast(Any, None), images, SystemClock(), background, tmp_path, tmp_path)
+    yield Node(images, builder, f"{faulty.host}/base:1")
+    await background.wait()
+
+
+@pytest.mark.parametrize("as_cache", [False, True])
+async def test_a_build_for_another_platform_does_not_change_what_this_node_runs(
+    node: Node, as_cache: bool
+) -> None:
+    text = f"FROM {node.base}\nENV A=1"
+    if as_cache:
+        request = Request(text="FROM scratch\nENV A=1", platform=OTHER, cache_from=(node.base,))
+    else:
+        request = Request(text=text, platform=BOTH)
+    await node.build(request)
+    for name in (f"{node.base}@{digest(INDEX)}", node.base):
+        await TaskImages(node.images).ensure(name, None, lambda: asyncio.sleep(0))
+        assert node.images.get(name).architecture == OWN
+    assert node.images.get(await node.build(Request(text=text))).architecture == OWN
