@@ -195,6 +195,7 @@ class Builder:
             with self._images.build_cache.protect(state.as_step):
                 await self._images.keep(state.id, ())
         image = await self._images.join([state.id for state in states], request.names)
+        await report({"aux": {"ID": image}})
         await _tell_names(request, image, report)
         return image
 
@@ -296,7 +297,10 @@ class _Stages:
         if state.is_empty:
             raise Invalid("No image was generated. Is your Dockerfile empty?")
         platform = self._shared.request.platform
-        return for_platform(state, manifest.platform(platform)) if platform else state
+        result = for_platform(state, manifest.platform(platform)) if platform else state
+        if result.id != state.id:  # clients take the last id for the built image
+            await self._report({"aux": {"ID": result.id}})
+        return result
 
     @property
     def declared(self) -> set[str]:

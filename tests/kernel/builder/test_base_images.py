@@ -71,3 +71,9 @@ async def test_a_build_for_another_platform_does_not_change_what_this_node_runs(
         await TaskImages(node.images).ensure(name, None, lambda: asyncio.sleep(0))
         assert node.images.get(name).architecture == OWN
     assert node.images.get(await node.build(Request(text=text))).architecture == OWN
+
+
+@pytest.mark.parametrize("platforms", [OTHER, BOTH])
+async def test_the_last_id_that_a_build_reports_is_its_result(node: Node, platforms: str) -> None:
+    text = f"FROM --platform=$BUILDPLATFORM {node.base}\nARG TARGETARCH\nENV A=$TARGETARCH"
+    assert await node.build(Request(text=text, platform=platforms)) == node.ids[-1]
