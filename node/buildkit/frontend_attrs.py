@@ -14,7 +14,7 @@ from common.model.task import Ulimit
 from node.buildkit.sources import UPLOADED, Place
 from worker.builder.context import DEFAULT
 from worker.builder.http_source import is_remote
-from worker.builder.request import Request
+from worker.builder.request import Request, context_name
 from worker.dockerfile.parser import check_syntax
 from worker.engine.config.container_settings import HOST_GATEWAY
 
@@ -73,14 +73,14 @@ def asked(attrs: Mapping[str, str]) -> Request:
         target=get("target", ""),
         fresh="no-cache" in attrs,
         pull=get("image-resolve-mode") == "pull",
-        images={name.lower(): image for name, image in _contexts(attrs, _IMAGE).items()},
+        images={context_name(name): image for name, image in _contexts(attrs, _IMAGE).items()},
         cache_from=_sources(get("cache-imports", "")),
         platform=get("platform", ""),
         notes=_notes(attrs),
         host=_host(attrs),
         remote=attrs["context"] if _is_remote(attrs) else "",
         directories={
-            name.lower(): address
+            context_name(name): address
             for name, address in _named(attrs, _CONTEXT).items()
             if is_remote(address)
         },

@@ -10,7 +10,7 @@ from node.buildkit import filesync
 from node.buildkit.progress import Progress
 from node.buildkit.session import Session, Sessions
 from worker.builder.context import DEFAULT
-from worker.builder.request import Ask
+from worker.builder.request import Ask, context_name
 from worker.dockerfile.parser import decoded
 
 # Clients use an address with this prefix for a tar that their user passed to the build command.
@@ -64,7 +64,7 @@ async def others(place: Place, sessions: Sessions) -> dict[str, Ask]:
     Raises Invalid, Unavailable.
     """
     return {
-        name.lower(): await _asking(await place.session(sessions, directory), directory)
+        context_name(name): await _asking(await place.session(sessions, directory), directory)
         for name, directory in place.named.items()
     }
 

@@ -21,7 +21,7 @@ from worker.builder.build_state import BuildState
 from worker.builder.built_in_arguments import is_built_in, read_built_in
 from worker.builder.cache import Cache
 from worker.builder.image_state import State, for_platform, of_image, scratch, with_path
-from worker.builder.request import Request, Take
+from worker.builder.request import Request, Take, context_name
 from worker.builder.run_mounts import Caches
 from worker.builder.stage import Result, StageBuilder
 from worker.builder.stage_output import Report, StageOutput
@@ -404,7 +404,7 @@ def _check_names(request: Request, dockerfile: Dockerfile, todo: Plan) -> None:
                 f"--build-context {name} is not supported: a stage has this name, too"
             )
     for planned in todo.stages:
-        if planned.base.lower() in request.directories:
+        if context_name(planned.base) in request.directories:
             raise NotSupported(
                 f"FROM {planned.base} is not supported, because it is a directory: use COPY --from"
             )

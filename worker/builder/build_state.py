@@ -15,7 +15,7 @@ from worker.builder.built_in_arguments import BuiltIn
 from worker.builder.cache import Cache
 from worker.builder.context import Context
 from worker.builder.image_state import State, of_image
-from worker.builder.request import Request
+from worker.builder.request import Request, context_name
 from worker.builder.run_mounts import Caches, RunMounts
 from worker.builder.stage_output import StageOutput
 from worker.builder.workspace import Workspace
@@ -75,7 +75,7 @@ class BuildState(msgspec.Struct, frozen=True, kw_only=True):
         If several stages of a build use the same name and platform, they all get the same image.
         Raises NotFound, Forbidden, Unavailable, Invalid.
         """
-        name = self.request.images.get(name.lower(), name)
+        name = self.request.images.get(context_name(name), name)
         wanted = platform or self.request.platform
         async with self.choosing.setdefault((name, wanted), asyncio.Lock()):
             if (name, wanted) not in self.chosen:

@@ -7,6 +7,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator
 
 from worker.builder.http_source import is_url
+from worker.builder.request import context_name
 from worker.dockerfile.instructions import Copy, Run
 
 # A function that returns the paths that a whole build reads in one context.
@@ -50,11 +51,13 @@ def used_paths(instructions: Iterable[object], context: str) -> Iterator[str]:
     """
     for do in instructions:
         paths = []
-        if isinstance(do, Copy) and do.stage.lower() == context:
+        if isinstance(do, Copy) and context_name(do.stage) == context:
             paths = needed_paths(do)
         elif isinstance(do, Run):
             binds = [one.options for one in do.mounts if one.kind == "bind"]
-            paths = [o.get("source", ".") for o in binds if o.get("from", "").lower() == context]
+            paths = [
+                o.get("source", ".") for o in binds if context_name(o.get("from", "")) == context
+            ]
         for path in paths:
             known, *rest = _EXPANDED.split(path, maxsplit=1)
             yield _above(known) if rest else path

@@ -6,11 +6,20 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
-from common.docker.image_reference import Reference, login_keys
+from common.docker.image_reference import Reference, login_keys, parse
+from common.errors import Invalid
 from common.model.container import HostConfig
 from common.model.image import RegistryAuth
 
 HOST_NETWORK = "network.host"  # the entitlement for RUN --network=host
+
+
+def context_name(name: str) -> str:
+    """Return the key of a --build-context, which all spellings of an image's name share."""
+    try:
+        return parse(name.lower()).familiar.removesuffix(":latest")
+    except Invalid:
+        return name.lower()
 
 
 class BuildSession(Protocol):
@@ -95,7 +104,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     - `allowed`: the entitlements that the user has granted with --allow, such as network.host.
     - `take`: a function that receives the files of the built image.
     - `keep`: whether to store the result as an image.
-    - `images` and `directories`: the values of --build-context, by name in lower case. A value in
+    - `images` and `directories`: the values of --build-context, by `context_name`. A value in
       `directories` is an address, or a function that requests the files.
     """
 

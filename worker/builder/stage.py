@@ -27,6 +27,7 @@ from worker.builder.git_source import check_out, repository
 from worker.builder.http_source import download, is_url
 from worker.builder.image_state import State
 from worker.builder.remote_logins import web_login
+from worker.builder.request import context_name
 from worker.builder.run_mounts import SCRIPT, RunMounts
 from worker.builder.run_secrets import ask
 from worker.builder.ssh_agents import SshAgents
@@ -281,7 +282,8 @@ class StageBuilder:
         `source` is the name of a stage, an image or a --build-context. "" means the main build
         context; its directory has at least the files at `paths`.
         """
-        context = self._shared.directories.get(source.lower()) if source else self._shared.context
+        name = context_name(source)
+        context = self._shared.directories.get(name) if source else self._shared.context
         if context is not None:
             return await context.root(paths, self._output.say, partial(self._used, source))
         state = await self._other(source)
@@ -292,7 +294,7 @@ class StageBuilder:
 
     def _used(self, source: str) -> list[str]:
         """Return the paths that the whole build reads in `source`; "." for all, or if unknown."""
-        shared, name = self._shared, source.lower()
+        shared, name = self._shared, context_name(source)
         is_local = (
             callable(shared.request.directories.get(name)) if name else not shared.request.remote
         )

@@ -77,3 +77,13 @@ async def test_a_build_for_another_platform_does_not_change_what_this_node_runs(
 async def test_the_last_id_that_a_build_reports_is_its_result(node: Node, platforms: str) -> None:
     text = f"FROM --platform=$BUILDPLATFORM {node.base}\nARG TARGETARCH\nENV A=$TARGETARCH"
     assert await node.build(Request(text=text, platform=platforms)) == node.ids[-1]
+
+
+@pytest.mark.parametrize(("given", "used"), [("", ":latest"), (":latest", ""), (":V1", ":V1")])
+async def test_a_named_context_replaces_each_spelling_of_its_name(
+    node: Node, faulty: FaultyRegistry, given: str, used: str
+) -> None:
+    name = f"{faulty.host}/replaced"
+    request = asked({f"context:{name}{given}": f"docker-image://{node.base}"})
+    built = await node.build(replace(request, text=f"FROM {name}{used}"))
+    assert node.images.record(built).layers == node.images.record(node.base).layers
