@@ -99,10 +99,10 @@ class BuildState(msgspec.Struct, frozen=True, kw_only=True):
 
     async def _pull(self, name: str, platform: str, output: StageOutput) -> str:
         reference = parse(name)
-        queue: asyncio.Queue[dict[str, Any] | None] = asyncio.Queue(_PROGRESS)
+        queue: asyncio.Queue[dict[str, Any] | None] = asyncio.Queue()
 
         def report(item: dict[str, Any]) -> None:
-            with contextlib.suppress(asyncio.QueueFull):
+            if queue.qsize() < _PROGRESS:
                 queue.put_nowait(item)
 
         async def tell() -> None:
@@ -115,7 +115,7 @@ class BuildState(msgspec.Struct, frozen=True, kw_only=True):
             image = await self.images.pull(
                 name, auth, platform, report, user=self.request.user, for_build=True
             )
-            await queue.put(None)
+            queue.put_nowait(None)
             await telling
         finally:
             telling.cancel()

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from worker.builder.build_state import BuildState
+from worker.builder.request import Request
 
 
 async def test_stages_that_run_at_the_same_time_get_the_same_image(
@@ -28,3 +29,18 @@ async def test_stages_that_run_at_the_same_time_get_the_same_image(
     state = BuildState(request=SimpleNamespace(images={}, platform=""), **others)
     stages = (state.image("web:1", "", None) for _ in range(3))
     assert await asyncio.gather(*stages) == ["image 1"] * 3
+
+
+async def test_a_pull_ends_if_its_progress_cannot_be_sent() -> None:
+    async def pull(name: str, auth: None, platform: str, report: Any, **_: Any) -> None:
+        for _step in range(1000):
+            report({})
+            await asyncio.sleep(0)
+
+    async def tell(item: object) -> None:
+        raise OSError("no space left")
+
+    state: Any = SimpleNamespace(request=Request(), images=SimpleNamespace(pull=pull))
+    with pytest.raises(OSError, match="no space left"):
+        async with asyncio.timeout(60):
+            await BuildState._pull(state, "web:1", "", SimpleNamespace(tell=tell))
