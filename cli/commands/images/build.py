@@ -273,7 +273,8 @@ def show(objects: Iterator[dict[str, Any]], *, quiet: bool, built: list[str]) ->
             progress.line("", end="")
             click.echo(f"Error: {item['error']}", err=True)
             return (item.get("errorDetail") or {}).get("code") or 1
-        if quiet:
+        if quiet:  # the daemon then sends only the image's id, as text
+            built += text.split()
             click.echo(text, nl=False)
         elif text:
             progress.say(text)

@@ -93,3 +93,11 @@ def test_the_built_image_outlives_its_cache(
     monkeypatch.setattr(Client, "delete", lambda _, path: tags.remove(path.split("/")[2]))
     assert CliRunner().invoke(shoal, ["-H", "unix:///none", "build", option, "."]).exit_code == 0
     assert len(tags) == 1
+
+
+def test_a_quiet_build_writes_its_image_id(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "Dockerfile").touch()
+    monkeypatch.setattr(Client, "objects", lambda *_, **__: iter([{"stream": "sha256:1\n"}]))
+    line = ["-H", "unix:///none", "build", "-q", "--iidfile", str(tmp_path / "id"), str(tmp_path)]
+    assert CliRunner().invoke(shoal, line).stdout == "sha256:1\n"
+    assert (tmp_path / "id").read_text() == "sha256:1"
