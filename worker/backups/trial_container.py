@@ -61,6 +61,16 @@ def trial_of(
     )
 
 
+def copy_permissions(original: ContainerRecord, trial: ContainerRecord) -> None:
+    """Give the volumes that replace bind mounts their owner and mode. This function blocks."""
+    binds = {point.destination: point.source for point in original.mounts if point.type == "bind"}
+    for point in trial.mounts:
+        if point.type == "volume" and (source := binds.get(point.destination)):
+            info = os.stat(source)
+            os.chown(point.source, info.st_uid, info.st_gid)
+            shutil.copystat(source, point.source)
+
+
 def _bind(source: Path, point: MountPoint) -> Mount:
     target = point.destination
     return Mount(type="bind", source=str(source), target=target, read_only=point.read_only)

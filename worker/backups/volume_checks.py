@@ -11,7 +11,7 @@ from common.protocol.backups import BackupTask
 from common.waiting import at_most
 from worker.backups.restic import Restic
 from worker.backups.restic_container import ResticHost, remove_container
-from worker.backups.trial_container import SERVICE_NAME, trial_of
+from worker.backups.trial_container import SERVICE_NAME, copy_permissions, trial_of
 from worker.backups.volume_restores import restored
 from worker.engine.engine import Engine
 from worker.engine.filesystem.tmpfs_files import MemoryFiles
@@ -62,6 +62,7 @@ async def _try(
         body = await run_in_thread_shielded(trial_of, record, scratch, volumes, host.config.run_dir)
         # The next daemon removes a container of BUILD if this one dies.
         await engine.create(body, name, owner=BUILD, files=record.files)
+        await run_in_thread_shielded(copy_permissions, record, engine.find(name).record)
         if contents:
             await engine.fill(name, contents)
         await engine.start(name)
