@@ -349,15 +349,29 @@ def _as_wanted(
     view: View, latest: Deployment, stack: StackSpec, parts: Outcome, now: dt.datetime
 ) -> Deployment | None:
     """Return `latest` if it has deployed `stack`, and all of it runs; or if it is deploying it."""
-    changed = {part.kind for part in parts if part.action != "keep"}
+    changed = [part for part in parts if part.action != "keep"]
     if latest.state == RUNNING:  # a repeated command must not interrupt its own migration
-        is_same = changed <= {"service"} and contents.of(latest).stack == stack
+        wish = contents.of(latest)
+        leaving = {part.id for part in wish.parts if part.action == "remove"}  # with the last step
+        is_same = _sorted(wish.stack) == _sorted(stack) and all(
+            part.kind == "service" or part.id in leaving for part in changed
+        )
         return latest if is_same and not any(contents.changes_since(view, latest)) else None
     if changed or latest.state != SUCCEEDED or any(contents.changes_since(view, latest)):
         return None
     services = of_stack(view, latest.stack, Service)
     is_running = all(deployment_steps.is_in_order(view, service, now) for service in services)
     return latest if is_running else None
+
+
+def _sorted(stack: StackSpec) -> StackSpec:
+    """Sort by name. In a copy, new objects are in the order of a rehearsal's random ids."""
+    return replace(
+        stack,
+        networks=tuple(sorted(stack.networks, key=lambda one: one.name)),
+        secrets=tuple(sorted(stack.secrets, key=lambda one: one.name)),
+        configs=tuple(sorted(stack.configs, key=lambda one: one.name)),
+    )
 
 
 def _with_contents(view: View, deployment: Deployment, wish: Contents) -> Deployment:

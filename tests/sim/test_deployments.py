@@ -228,6 +228,20 @@ async def test_the_same_file_repeats_only_a_failed_migration(cluster):
         assert (ended.number, ended.state, len(cluster.runs)) == (2, "succeeded", 2)
 
 
+@pytest.mark.parametrize(("before", "after"), [("a", ""), ("", "abcdef")])
+async def test_a_repeated_command_that_adds_or_removes_secrets_joins_its_migration(
+    cluster, before, after
+):
+    def with_secrets(version, names):
+        more = (SecretSpec(name=f"s_{name}", data=b"x") for name in names)
+        return replace(stack(version), secrets=(*stack(version).secrets, *more))
+
+    await cluster.deploy(with_secrets(1, before))
+    await cluster.start(with_secrets(2, after))
+    ended = await cluster.deploy(with_secrets(2, after))
+    assert (ended.number, ended.state, len(cluster.runs)) == (2, "succeeded", 2)
+
+
 async def test_of_two_deployments_only_one_succeeds(cluster):
     await cluster.deploy(stack(1))
     second = await cluster.start(stack(2), after=1, request_id="a")
