@@ -18,7 +18,7 @@ from manager.deployments import order, progress
 from manager.deployments.contents import Contents
 from manager.orchestrator import conflicts, dependencies, update
 from manager.orchestrator.cron_jobs import run_again
-from manager.specs import revisions
+from manager.specs import pull_credentials, revisions
 from manager.specs.stacks import Part, is_leaving, of_stack
 from manager.store.view import Tx, View
 
@@ -161,6 +161,21 @@ def _put(
         return skip_run(tx, service)
     is_unchanged = old is not None and old.spec == service.spec
     return repeat_run(tx, service, now) if step.is_one_time and is_unchanged else service
+
+
+def give_credentials(tx: Tx, deployment: Deployment, asked: StackSpec) -> Deployment:
+    """Give the logins in `asked` to the written services, and return them in the held steps."""
+
+    def give(step: Step) -> Step:
+        if (auth := asked.credentials.get(step.name)) is None:
+            return step
+        if step.is_held:
+            return replace(step, auth=auth)
+        if (service := tx.get(Service, step.service_id)) is not None:
+            tx.put(pull_credentials.given(service, auth))
+        return step
+
+    return replace(deployment, steps=tuple(map(give, deployment.steps)))
 
 
 def repeat_run(tx: Tx, service: Service, now: dt.datetime) -> Service:

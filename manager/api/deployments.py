@@ -204,8 +204,10 @@ class Deployments:
         if latest is not None and (kept := _as_wanted(tx, latest, stack, parts, now)):
             if kept.state == SUCCEEDED:  # credentials and the compose file can still be new
                 parts = self._stacks.write(tx, spec, prune=request.prune)
-            elif request.rollback_on_failure:
-                kept = tx.put(replace(kept, rollback_on_failure=True))
+            else:
+                kept = deployment_steps.give_credentials(tx, kept, spec)
+                goes_back = kept.rollback_on_failure or request.rollback_on_failure
+                kept = tx.put(replace(kept, rollback_on_failure=goes_back))
             return _Begun(kept, parts, wanted)
         steps = deployment_steps.planned(tx, spec, stack, parts, latest, runs=not rollback_to)
         deployment = replace(

@@ -16,6 +16,7 @@ from common.model.access import AccessRole, Caller
 from common.model.caller import acting_as
 from common.model.deployment import Deployment, DeploymentRequest, RollbackRequest
 from common.model.extension_labels import DEPENDS_ON
+from common.model.image import RegistryAuth
 from common.model.network import Network, NetworkSpec
 from common.model.node import Availability
 from common.model.secret import Secret, SecretSpec
@@ -240,6 +241,16 @@ async def test_a_repeated_command_that_adds_or_removes_secrets_joins_its_migrati
     await cluster.start(with_secrets(2, after))
     ended = await cluster.deploy(with_secrets(2, after))
     assert (ended.number, ended.state, len(cluster.runs)) == (2, "succeeded", 2)
+
+
+async def test_a_repeated_command_gives_its_login_to_the_running_deployment(cluster):
+    logins = dict.fromkeys(("s_migrate", "s_web"), RegistryAuth(username="ci", password="new"))
+    await cluster.deploy(stack(1))
+    await cluster.start(stack(2))
+    ended = await cluster.deploy(replace(stack(2), credentials=logins))
+    assert (ended.number, ended.state) == (2, "succeeded")
+    for name, login in logins.items():
+        assert [one.auth for one in cluster.api.services.get(name).credentials] == [login]
 
 
 async def test_of_two_deployments_only_one_succeeds(cluster):
