@@ -51,12 +51,16 @@ def planned(
     differs = [part for part in parts if part.action != "keep"]
     changed = {part.name for part in differs if part.kind == "service"}
     started = {name for name, service in old.items() if _has_started(view, service)}
+    # What the last deployment has left undone is still to do, even if no spec differs by now.
+    held = [step for step in latest.steps if step.is_held] if latest is not None else []
+    done = started - {step.name for step in held}
     one_time = {
         spec.name
         for spec in specs
-        if runs and order.is_one_time(spec) and (differs or spec.name not in started)
+        if runs and order.is_one_time(spec) and (differs or spec.name not in done)
     }
-    awaits = order.awaits(specs, old, changed=changed, runs=one_time, started=started)
+    changing = changed | {name for step in held for name in step.awaits}
+    awaits = order.awaits(specs, old, changed=changing, runs=one_time, started=started)
     before = {
         step.name: latest.number if step.is_ready else step.before
         for step in (latest.steps if latest is not None else ())

@@ -20,7 +20,13 @@ from common.model.image import RegistryAuth
 from common.model.network import Network, NetworkSpec
 from common.model.node import Availability
 from common.model.secret import Secret, SecretSpec
-from common.model.service import ReplicatedService, Service, ServiceMode, UpdateConfig
+from common.model.service import (
+    ReplicatedJob,
+    ReplicatedService,
+    Service,
+    ServiceMode,
+    UpdateConfig,
+)
 from common.model.stack import StackSpec
 from common.model.stack_run import RunConfig
 from common.model.task import (
@@ -251,6 +257,23 @@ async def test_a_repeated_command_gives_its_login_to_the_running_deployment(clus
     assert (ended.number, ended.state) == (2, "succeeded")
     for name, login in logins.items():
         assert [one.auth for one in cluster.api.services.get(name).credentials] == [login]
+
+
+async def test_the_same_file_runs_a_job_that_the_failed_deployment_never_reached(cluster):
+    def with_job(version):
+        job = replace(
+            service("migrate", 1, "db:healthy"),
+            mode=ServiceMode(replicated_job=ReplicatedJob()),
+            update_config=None,
+        )
+        return replace(stack(1), services=(service("db", version), job))
+
+    await cluster.deploy(with_job(1))
+    cluster.agents.fails["db:2"] = TaskState.FAILED
+    assert ((await cluster.deploy(with_job(2))).state, len(cluster.runs)) == ("failed", 1)
+    assert ((await cluster.deploy(with_job(2))).state, len(cluster.runs)) == ("failed", 1)
+    cluster.agents.fails.clear()
+    assert ((await cluster.deploy(with_job(2))).state, len(cluster.runs)) == ("succeeded", 2)
 
 
 async def test_of_two_deployments_only_one_succeeds(cluster):
