@@ -15,7 +15,7 @@ from common.model.task import Task, TaskState
 from manager.api import stacks
 from manager.api.stacks import Outcome
 from manager.deployments import order, progress
-from manager.deployments.contents import Contents
+from manager.deployments.contents import Contents, has_task_spec
 from manager.orchestrator import conflicts, dependencies, update
 from manager.orchestrator.cron_jobs import run_again
 from manager.specs import pull_credentials, revisions
@@ -157,7 +157,11 @@ def _put(
 ) -> Service:
     old = tx.get(Service, step.service_id)
     # As `docker compose up` does, start again what has failed for good.
-    force = old is not None and not step.is_changed and _has_failed(tx, old, now)
+    force = (
+        old is not None
+        and (not step.is_changed or has_task_spec(tx, old, spec))
+        and _has_failed(tx, old, now)
+    )
     service = stacks.put_service(tx, ids, spec, old, now, step.auth, force=force)
     if update.is_paused(service):  # only the replicas have changed
         service = tx.put(replace(service, update_status=None))

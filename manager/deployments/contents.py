@@ -89,6 +89,11 @@ def _by_name(view: View, spec: ServiceSpec) -> ServiceSpec:
     return replace(spec, task_template=template, networks=())
 
 
+def has_task_spec(view: View, service: Service, copy: ServiceSpec) -> bool:
+    """Whether the tasks of `service` have the spec that they have in `copy`."""
+    return _by_name(view, service.spec).task_template == copy.task_template
+
+
 def for_rollback(view: View, deployment: Deployment) -> StackSpec:
     """Return the stack of `deployment`, with the data of its secrets and configs.
 

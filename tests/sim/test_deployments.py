@@ -276,6 +276,19 @@ async def test_the_same_file_runs_a_job_that_the_failed_deployment_never_reached
     assert ((await cluster.deploy(with_job(2))).state, len(cluster.runs)) == ("succeeded", 2)
 
 
+async def test_a_deployment_that_only_scales_restarts_what_has_failed_for_good(cluster):
+    def alone(replicas):
+        once = RestartPolicy(condition="none")
+        web = build.service("s_web", image="web:1", replicas=replicas, restart=once)
+        return StackSpec(name="s", services=(web.spec,))
+
+    cluster.migrated.add("1")  # this stack has no migration
+    await cluster.deploy(alone(1))
+    await cluster.crash()
+    assert (await cluster.deploy(alone(2))).state == "succeeded"
+    assert cluster.serving() == ["web:1"] * 2
+
+
 async def test_of_two_deployments_only_one_succeeds(cluster):
     await cluster.deploy(stack(1))
     second = await cluster.start(stack(2), after=1, request_id="a")
