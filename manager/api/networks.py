@@ -85,35 +85,33 @@ class Networks:
             await self._store.update(lambda tx: _put_ingress(tx, spec))
             network = self.ingress()
         else:
-            await self._put(id, spec)
+            id = await self._put(id, spec)
             network = self._store.view().get(Network, id)
         if network is None:  # another client removed the network just after its creation
             raise NotFound(f"network {spec.name} not found")
         return network
 
-    async def _put(self, id: str, spec: NetworkSpec) -> None:
-        """Store the new network.
+    async def _put(self, id: str, spec: NetworkSpec) -> str:
+        """Store the new network, and return its id.
 
         If its subnet overlaps with a network of a node, the node has perhaps just removed that
         network, and not reported this yet. So wait for news from the nodes, and try again.
         """
 
-        def write(tx: Tx) -> None:
+        def write(tx: Tx) -> str:
             check_names(tx, [(Network, spec)])
-            put_new(tx, id, spec)
+            return put_new(tx, id, spec).id
 
         loop = asyncio.get_running_loop()
         until = loop.time() + NEWS_S
         with self._store.watch(kinds=frozenset({Node})) as news:
             while True:
                 try:
-                    await self._store.update(write)
+                    return await self._store.update(write)
                 except NodeNetworkOverlap:
                     left = until - loop.time()
                     if left <= 0 or not await news.wait(left):
                         raise
-                else:
-                    return
 
     async def allocated(self, id: str) -> Network | None:
         """Wait until the network has its subnets or an error. Return it, or None if it was removed.
@@ -184,7 +182,11 @@ def _live(view: View) -> Sequence[Network]:
 
 
 def put_new(tx: Tx, id: str, spec: NetworkSpec) -> Network:
-    """Store a new network with a checked spec. Raises Conflict (name, subnet or VNI in use)."""
+    """Store a new network with a checked spec. Raises Conflict (name, subnet or VNI in use).
+
+    If a removed network with this spec still has tasks of a service, it comes back with its own
+    id: a new one would wait for its subnet, and the update of these tasks for the new one.
+    """
     driver = spec.driver or OVERLAY
     if spec.ingress or any(
         one.ingress and one.ingress.name == spec.name for one in tx.find(Cluster)
@@ -196,7 +198,16 @@ def put_new(tx: Tx, id: str, spec: NetworkSpec) -> Network:
         _check_overlap(tx, _subnets(spec))
         _check_vni(tx, requested_vni(spec))
     stored = replace(spec, driver=driver, scope="swarm", check_duplicate=False)
+    for old in tx.find(Network):
+        if old.pending_delete and old.spec == stored and _has_tasks_of_services(tx, old):
+            return tx.put(replace(old, pending_delete=False))
     return tx.put(Network(id=id, spec=stored))
+
+
+def _has_tasks_of_services(view: View, network: Network) -> bool:
+    tasks = view.find(Task, network_id=network.id)
+    services = (view.get(Service, task.service_id) for task in tasks)
+    return any(service is not None and not service.pending_delete for service in services)
 
 
 def _put_ingress(tx: Tx, spec: NetworkSpec) -> None:

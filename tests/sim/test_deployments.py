@@ -56,7 +56,8 @@ SEEDS = int(os.environ.get("DEPLOYMENT_SEEDS", "6"))
 
 class Agents(FakeAgents):
     def _place(self, view, task):
-        return "" if task.waits_for else super()._place(view, task)
+        lacks_addresses = task.spec.networks and not task.networks_attachments
+        return "" if task.waits_for or lacks_addresses else super()._place(view, task)
 
 
 class NoRoutes:
@@ -287,6 +288,30 @@ async def test_a_deployment_that_only_scales_restarts_what_has_failed_for_good(c
     await cluster.crash()
     assert (await cluster.deploy(alone(2))).state == "succeeded"
     assert cluster.serving() == ["web:1"] * 2
+
+
+@pytest.mark.parametrize(("order", "replicas"), [("start-first", 2), ("stop-first", 1)])
+async def test_a_rollback_gets_back_a_network_that_its_old_tasks_still_use(
+    cluster, order, replicas
+):
+    def on_network(version):
+        network = build.network(f"s_net{version}", subnets=[f"10.{version}.0.0/24"]).spec
+        web = build.service(
+            "s_web",
+            image=f"web:{version}",
+            replicas=replicas,
+            networks=[network.name],
+            update=UpdateConfig(order=order),
+        )
+        return StackSpec(name="s", services=(web.spec,), networks=(network,))
+
+    cluster.migrated |= {"1", "2"}  # this stack has no migration
+    await cluster.deploy(on_network(1))
+    cluster.agents.fails["web:2"] = TaskState.FAILED
+    assert (await cluster.deploy(on_network(2))).state == "failed"
+    ended = await cluster.roll_back()
+    assert (ended.state, ended.error) == ("succeeded", "")
+    assert cluster.serving() == ["web:1"] * replicas
 
 
 async def test_of_two_deployments_only_one_succeeds(cluster):
