@@ -155,6 +155,10 @@ class Allocator:
     def reconcile(self, tx: Tx, now: dt.datetime) -> None:
         left = PER_TX
         self._avoided = None
+        if networks := self._dirty[Network]:
+            # Chosen subnets first, or the pool could give them to other networks of the same stack.
+            ordered = sorted(networks, key=lambda id: _needs_pool(tx.get(Network, id)))
+            self._dirty[Network] = dict.fromkeys(ordered)
         for kind, dirty in self._dirty.items():
             for id in list(itertools.islice(dirty, left)):
                 if tx.is_full:
@@ -415,6 +419,12 @@ class Allocator:
         if service is not None and service.id in self._reasons:
             raise Blocked(("service", service.id), self._reasons[service.id])
         return service
+
+
+def _needs_pool(network: Network | None) -> bool:
+    """Whether `network` names no IPv4 subnet."""
+    plan = network.spec.ipam if network is not None else None
+    return plan is None or not any("." in config.subnet for config in plan.config)
 
 
 def _state(old: Object | None) -> TaskState | None:

@@ -479,6 +479,12 @@ async def test_a_service_that_waits_for_an_address_reserves_no_port_or_address(
     assert world.task("task-other-4").status.state is TaskState.PENDING
 
 
+async def test_the_pool_leaves_a_subnet_to_the_new_network_that_names_it(world: World) -> None:
+    await world.put(build.network("a"), build.network("b", subnets=["10.0.0.0/16"]))
+    assert world.network("network-b").allocation_error == ""
+    assert world.network("network-a").ipam.config[0].subnet == "10.1.0.0/24"
+
+
 async def test_a_service_reserves_no_port_if_no_dynamic_port_is_free(world: World) -> None:
     every = [build.port(80) for _ in range(DYNAMIC_LAST - DYNAMIC_FIRST + 1)]
     greedy = build.service("greedy", ports=every)
