@@ -41,7 +41,7 @@ from manager.allocator.ipam import (
 from manager.allocator.port_allocator import Ports, PortTaken
 from manager.allocator.vni import node_indexes, requested_vni, vnis
 from manager.control.chunked import for_each_in_chunks
-from manager.specs.defaults import host_ports
+from manager.specs.defaults import endpoint_ports
 from manager.store.view import View
 
 log = limited_logger(__name__)
@@ -251,13 +251,13 @@ class AllocationState:
         wanted = endpoint_spec(service)
         networks = list(_networks(service, view)) if wanted.mode == "vip" else []
         is_dynamic = any(not port.published_port for port in wanted.ports)
-        on_nodes = {
+        named = {
             (port.protocol, port.published_port)
             for other in (view.all(Service) if is_dynamic else ())
-            for port in host_ports(other.spec)
+            for port in endpoint_ports(other.spec)
         }
         try:
-            ports = self.ports.assign(service.id, wanted.ports, service.endpoint, on_nodes)
+            ports = self.ports.assign(service.id, wanted.ports, service.endpoint, named)
         except PortTaken as error:
             owner = view.get(Service, error.owner)
             by = f" by service {owner.spec.name}" if owner is not None else ""

@@ -485,6 +485,13 @@ async def test_the_pool_leaves_a_subnet_to_the_new_network_that_names_it(world: 
     assert world.network("network-a").ipam.config[0].subnet == "10.1.0.0/24"
 
 
+async def test_a_dynamic_port_is_none_that_another_new_service_names(world: World) -> None:
+    fixed = build.service("b", ports=[build.port(80, DYNAMIC_FIRST)])
+    await world.put(build.service("a", ports=[build.port(80)]), fixed)
+    ports = (port for name in "ab" for port in world.service(f"service-{name}").endpoint.ports)
+    assert [port.published_port for port in ports] == [DYNAMIC_FIRST + 1, DYNAMIC_FIRST]
+
+
 async def test_a_service_reserves_no_port_if_no_dynamic_port_is_free(world: World) -> None:
     every = [build.port(80) for _ in range(DYNAMIC_LAST - DYNAMIC_FIRST + 1)]
     greedy = build.service("greedy", ports=every)
