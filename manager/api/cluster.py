@@ -152,9 +152,9 @@ class Clusters:
                 "the key of the new root certificate is missing; give it, or the external "
                 "authority that has it, with cacert= the same certificate"
             )
-        if not is_new and wanted.force_rotate == cluster.spec.ca_config.force_rotate:
+        if not is_new and (given or wanted.force_rotate == cluster.spec.ca_config.force_rotate):
             return None
-        return await self._new_root(cluster.id, given if is_new else "", key if is_new else "")
+        return await self._new_root(cluster.id, given, key)
 
     def _unlock_key(self, cluster: Cluster, spec: ClusterSpec, *, rotate: bool) -> str:
         if not spec.encryption_config.auto_lock_managers:

@@ -501,6 +501,7 @@ async def test_a_new_root_ca_in_the_spec_starts_the_change_to_this_ca(world: Wor
     assert (own.root_ca.next_certificate, own.root_ca.next_key) == ("own root", "own key")
     assert own.spec == first.spec
     assert (await update(signing_ca_cert="own root")).root_ca == own.root_ca
+    assert (await update(signing_ca_cert="own root", force_rotate=9)).root_ca == own.root_ca
 
 
 async def test_turning_on_autolock_creates_an_unlock_key(world: World) -> None:
