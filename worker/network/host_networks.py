@@ -28,7 +28,10 @@ def surroundings(
     Default routes are left out, and so are the routes and addresses of the interfaces `own`, which
     belong to Shoal.
     """
-    found = (item.interface.ip for item in ipv6 if item.index not in own)
+    # A kernel without IPv6 answers the request for these addresses with those of IPv4.
+    found = (
+        one.interface.ip for one in ipv6 if one.index not in own and one.interface.version == 6
+    )
     global_ = sorted(str(ip) for ip in found if not (ip.is_link_local or ip.is_loopback))
     told = [
         route

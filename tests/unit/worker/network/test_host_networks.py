@@ -1,6 +1,6 @@
 """Tests which of a machine's routes the managers get."""
 
-from ipaddress import IPv4Network, IPv6Interface
+from ipaddress import IPv4Interface, IPv4Network, IPv6Interface
 
 from worker.network.host_networks import RANGES_MAX, HostNetworks, surroundings
 from worker.network.netlink.rtnl import Address, Route
@@ -39,3 +39,8 @@ def test_with_too_many_routes_managers_get_the_widest() -> None:
     reported = surroundings((*many, route("172.16.0.0/12")), own=()).routes
     assert len(reported) == RANGES_MAX
     assert reported[0] == "172.16.0.0/12"
+
+
+def test_a_kernel_without_ipv6_has_no_ipv6_addresses() -> None:
+    """Asked for them, it lists those of IPv4."""
+    assert surroundings((), (), [Address(2, IPv4Interface("192.0.2.5/24"))]).ipv6 == ()
