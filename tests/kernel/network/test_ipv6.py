@@ -223,3 +223,17 @@ async def test_published_ports_answer_at_the_nodes_ipv6_addresses(make_lab: Make
     assert await ask(client, "fd77::2", 8080, 10) == {"web.10": 10}
     for address in ("fd77::1", first.address, second.address):
         assert (await ask(client, address, 8080)).keys() == {"!ConnectionRefusedError"}
+
+
+async def test_a_port_for_all_ipv4_addresses_stays_closed_for_ipv6(make_lab: MakeLab) -> None:
+    lab = await make_lab(1)
+    await lab.join()
+    node, client = lab.nodes[0], f"{lab.prefix}-client"
+    for netns, address in ((node.netns, "fd77::1/64"), (client, "fd77::100/64")):
+        sh("ip", "-n", netns, "addr", "add", address, "dev", "eth0", "nodad")
+    await lab.put(Peer(node_id="n1", index=1, address=node.address, ipv6=("fd77::1",)))
+    both = HostPort(protocol="tcp", published=8080, target=80)
+    await box(lab, "web", "bridge", ports=(replace(both, published=8081, host_ip="0.0.0.0"), both))
+    assert await ask(client, "fd77::1", 8080) == {"web": 1}
+    assert await ask(client, node.address, 8081) == {"web": 1}
+    assert await ask(client, "fd77::1", 8081) == {"!ConnectionRefusedError": 1}

@@ -439,13 +439,16 @@ class SandboxManager:
             self.isolator.introduce(namespace, self.records[container_id])
 
     def _claim6(self, record: SandboxRecord) -> tuple[HostPort, ...]:
-        """Reserve for IPv6 the ports that are open at all IPv4 addresses, and return them.
+        """Reserve for IPv6 the ports that were published without an address, and return them.
 
         If a port cannot be reserved, this is only logged.
         """
         found = []
-        for port in record.sandbox.host_ports:
-            if not port.host_ip:
+        # Only the spec tells 0.0.0.0 from no address. `claim_ports` has kept its order.
+        asked = (port for port in record.spec.host_ports if ":" not in port.host_ip)
+        claimed = (port for port in record.sandbox.host_ports if ":" not in port.host_ip)
+        for wanted, port in zip(asked, claimed, strict=False):
+            if not (wanted.host_ip or port.host_ip):
                 try:
                     found.append(self._ports.claim(record.spec.id, replace(port, host_ip="::")))
                 except ShoalError as error:
