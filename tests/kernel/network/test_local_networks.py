@@ -12,7 +12,7 @@ from common.docker.driver_opts import ENDPOINT_SYSCTLS
 from common.errors import Conflict, Forbidden, Invalid, NotFound, Unavailable
 from common.model.network import IPAM, IPAMConfig, NetworkSpec
 from tests.kernel.network.conftest import MakeLab
-from tests.kernel.network.rig import DEADLINE_S, Lab, resolve, run, sh
+from tests.kernel.network.rig import DEADLINE_S, Lab, ask, resolve, run, sh
 from worker.network.controller.controller import NetworkController
 from worker.network.local import spec as local_spec
 from worker.network.model import (
@@ -243,3 +243,17 @@ async def test_configuration_networks_are_reported_to_managers_at_once(
         await networks.moved(2 * DEADLINE_S)
         await networks.remove("ranges")
         await networks.moved(2 * DEADLINE_S)
+
+
+async def test_a_fixed_address_leads_only_to_its_new_container(make_lab: MakeLab) -> None:
+    """The old server stands for a closed connection that keeps its namespace, and still sends."""
+    lab = await make_lab(1)
+    networks = lab.nodes[0].networks
+    await create_network(lab, "front", "172.20.0.0/24")
+    fixed = attachment_to(networks, "front", address="172.20.0.9")
+    client, old = await box(lab, "client", "front"), await box(lab, "old", fixed)
+    left = f"/proc/{lab.servers[-1].process.pid}/ns/net"
+    await networks.close_sandbox(old.id)
+    await box(lab, "new", fixed)
+    await ask(left, address_on(client, "front"), 80)
+    assert await ask(client.netns, "172.20.0.9", 80) == {"new": 1}

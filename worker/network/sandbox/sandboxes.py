@@ -546,8 +546,12 @@ def _must_go_first(endpoint: Endpoint, record: SandboxRecord) -> bool:
     """Whether to delete the link at once, and not later with its namespace.
 
     This is needed if something that the link uses may soon be used again: the parent interface of a
-    macvlan or ipvlan link; on the node's own bridge, a MAC that the user chose; or the address, if
-    other containers stay in the sandbox.
+    macvlan or ipvlan link; on a bridge, a MAC or address that the user chose; or any address, if
+    other containers stay in the sandbox. A closed connection whose peer is gone keeps the namespace
+    for minutes, and what it sends makes the bridge deliver to the old link.
     """
+    own = (item for item in record.spec.attachments if item.network_id == endpoint.network_id)
+    if endpoint.local and any(item.address or item.address6 or item.mac for item in own):
+        return True
     asked = any(item.mac == endpoint.mac for item in record.spec.attachments)
     return record.shared or not endpoint.near or (asked and not endpoint.network_id)
