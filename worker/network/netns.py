@@ -23,6 +23,7 @@ R = TypeVar("R")
 
 _OWN = "/proc/thread-self/ns/net"
 _SO_NETNS_COOKIE = 71
+_IP_FREEBIND = 15
 
 
 class NamespaceHelper:
@@ -166,8 +167,10 @@ def udp_and_tcp(address: str) -> tuple[socket.socket, socket.socket]:
     udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
     tcp = socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
     try:
-        udp.bind((address, 0))
-        tcp.bind((address, 0))
+        for sock in (udp, tcp):
+            # A running container may have removed its loopback addresses.
+            sock.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
+            sock.bind((address, 0))
         tcp.listen(64)
     except OSError:
         udp.close()

@@ -582,3 +582,12 @@ async def test_two_daemons_in_one_namespace_do_not_disturb_each_other(make_lab: 
     finally:
         await twin.networks.close()
     assert await ask(node.netns, mine.node_address, 80) == {"mine": 1}
+
+
+async def test_the_daemon_starts_if_a_container_lacks_loopback_addresses(make_lab: MakeLab) -> None:
+    lab = await make_lab(1)
+    node = lab.nodes[0]
+    made = await node.networks.open_sandbox(SandboxSpec(id="router"))
+    sh("nsenter", f"--net={made.netns}", "ip", "address", "flush", "dev", "lo")
+    await lab.restart(node)
+    assert made.id in node.networks.sandboxes()
