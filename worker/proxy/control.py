@@ -71,7 +71,7 @@ class Control:
         except (FileNotFoundError, ConnectionRefusedError) as error:
             raise NotRunning("HAProxy does not run") from error
         except OSError as error:
-            raise Unavailable(f"HAProxy does not answer: {error or 'timeout'}") from error
+            raise Unavailable(f"HAProxy does not answer: {str(error) or 'timeout'}") from error
         return answer.decode(errors="replace").strip()
 
     async def _connect(self, name: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
