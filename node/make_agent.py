@@ -45,7 +45,7 @@ def make_agent(
     """Return a new agent for this node. It connects to the managers through `membership`."""
     handlers = _handlers(worker, config, clock, membership)
     description = _Description(
-        worker, partial(describe, config, version), membership, handlers.volumes
+        worker, partial(describe, config, version), membership, handlers.volumes, handlers.proxy
     )
     ask_layer = partial(layer_route.ask, membership.trust.client)
 
@@ -81,6 +81,7 @@ class _Description(msgspec.Struct):
     of_machine: Callable[[TLSInfo, tuple[str, ...]], NodeDescription]
     membership: ClusterMembership
     volumes: ClusterVolumes
+    proxy: NodeProxy
     drivers: tuple[str, ...] = ("local",)
 
     async def fresh(self) -> NodeDescription:
@@ -95,7 +96,12 @@ class _Description(msgspec.Struct):
             networks=networks,
             routes=routes,
             addresses6=addresses6,
-            warnings=(*self.membership.warnings, *worker.networks.warnings, *worker.disk.warnings),
+            warnings=(
+                *self.membership.warnings,
+                *worker.networks.warnings,
+                *worker.disk.warnings,
+                *self.proxy.warnings,
+            ),
             network_configs=tuple(found.spec.name for found in worker.networks.configs.all()),
             tunnel_key=worker.networks.tunnel_key,
             csi_info=self.volumes.info,

@@ -53,6 +53,7 @@ class NodeProxy:
     def __init__(self, directory: Path) -> None:
         self.control = Control(directory)
         self.lags = False  # whether HAProxy may be running with an older table
+        self.warnings: tuple[str, ...] = ()  # for the node's description
         self._saved = directory / "state"
         self._table = RouteTable()
         self._checked = Checked()
@@ -110,11 +111,15 @@ class NodeProxy:
                 async with self._lock:
                     await self._update()
                 backoff.reset()
-                pause_s, self.lags = CHECK_S, self._changed.is_set()
+                pause_s, self.lags, self.warnings = CHECK_S, self._changed.is_set(), ()
             except NotRunning:
-                self._worker, pause_s, self.lags = None, CHECK_S, False
+                self._worker, pause_s, self.lags, self.warnings = None, CHECK_S, False, ()
             except (Unavailable, OSError) as error:
                 log.warning("cannot give the routes to the proxy: %s", error)
+                # The first reason stays, because each new description needs a new session.
+                self.warnings = self.warnings or (
+                    f"the proxy may have outdated routes, tasks and certificates: {error}",
+                )
                 pause_s = backoff.next_s()
             if not self._changed.is_set():
                 self._settled.set()
