@@ -2,10 +2,13 @@
 
 import asyncio
 import contextlib
+import contextvars
+import functools
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
-from typing import Any, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
+P = ParamSpec("P")
 T = TypeVar("T")
 
 # Cancel a task again if it still runs after this many seconds. A second cancellation interrupts the
@@ -70,7 +73,16 @@ async def race(
             await cancel_and_wait(*own)
 
 
-async def run_in_thread_shielded(work: Callable[..., T], *arguments: Any) -> T:
+async def read_in_thread(work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    """Run the blocking function `work`, which changes no shared state, in a thread.
+
+    A cancelled caller returns at once, and the thread runs on. So work that writes needs
+    `run_in_thread_shielded`: it would race the caller's clean-up.
+    """
+    return await asyncio.to_thread(work, *args, **kwargs)  # noqa: TID251
+
+
+async def run_in_thread_shielded(work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
     """Run the blocking function `work` in a thread, and wait for its end.
 
     If the caller is cancelled, this function still waits, and then raises CancelledError.
@@ -78,7 +90,8 @@ async def run_in_thread_shielded(work: Callable[..., T], *arguments: Any) -> T:
     Use this function if `work` has data or a lock that other code must not use before `work` has
     ended.
     """
-    running = asyncio.get_running_loop().run_in_executor(None, work, *arguments)
+    call = functools.partial(work, *args, **kwargs)
+    running = asyncio.get_running_loop().run_in_executor(None, contextvars.copy_context().run, call)
     cancelled = False
     while not running.done():
         try:
@@ -94,7 +107,7 @@ async def run_in_thread_shielded(work: Callable[..., T], *arguments: Any) -> T:
 def run_in_own_thread(work: Callable[[], T]) -> "asyncio.Future[T]":
     """Start the blocking function `work` in a new thread, and return a future for its result.
 
-    Use this function for work that can take very long or never end. With `asyncio.to_thread`, such
+    Use this function for work that can take very long or never end. With `read_in_thread`, such
     work would block one of the few threads that all callers share.
     """
     loop = asyncio.get_running_loop()

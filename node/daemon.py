@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 import msgspec
 from aiohttp import web
 
+from common.asyncio_tasks import read_in_thread
 from common.clock import Clock
 from common.config import SWARM_DIRECTORY, DaemonConfig
 from common.errors import Forbidden, NotManager
@@ -316,7 +317,7 @@ class Daemon:
             log.info("started", extra={"hosts": ",".join(self.config.api_hosts)})
             tell_ready()
             await stopping.wait()
-            self._halting = self._halting or await asyncio.to_thread(machine_stops)
+            self._halting = self._halting or await read_in_thread(machine_stops)
             log.info("stopping", extra={"containers": self._halting})
 
     async def _serve_access(self, listening: socket.socket, tls: ssl.SSLContext) -> asyncio.Server:

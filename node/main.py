@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, cast
 import msgspec
 
 from common import log
+from common.asyncio_tasks import read_in_thread
 from common.clock import Clock, SystemClock
 from common.config import DaemonConfig, load
 from common.errors import Forbidden, Invalid, ShoalError
@@ -184,7 +185,7 @@ async def _serve(
             if stopping.is_set():
                 return
             try:
-                await daemon.check_settings(await asyncio.to_thread(read_again))
+                await daemon.check_settings(await read_in_thread(read_again))
             except ShoalError as error:
                 _log.error("the settings are not reloaded: %s", error)
                 return

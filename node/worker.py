@@ -7,6 +7,7 @@ import shutil
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TYPE_CHECKING
 
+from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.clock import Clock
 from common.config import SWARM_DIRECTORY, DaemonConfig
 from common.errors import Invalid, NotFound, ShoalError, Unavailable
@@ -82,7 +83,7 @@ class Worker:
     @contextlib.asynccontextmanager
     async def opened(self) -> AsyncIterator[None]:
         """Open all parts in the order of their dependencies, and close them in reverse order."""
-        await asyncio.to_thread(self._prepare)
+        await run_in_thread_shielded(self._prepare)
         async with contextlib.AsyncExitStack() as stack:
             await self.images.open()
             stack.push_async_callback(self.images.close)
@@ -91,7 +92,7 @@ class Worker:
             await self.engine.open()
             stack.push_async_callback(self.engine.close)
             state = self._config.state_dir
-            in_cluster = await asyncio.to_thread((state / SWARM_DIRECTORY).exists)
+            in_cluster = await read_in_thread((state / SWARM_DIRECTORY).exists)
             await self.engine.volumes.protect_older(state / "volumes-marked", in_cluster)
             await self.builds.open()
             stack.push_async_callback(self.builds.close)
@@ -139,7 +140,7 @@ class Worker:
         await self.networks.leave()
         self.images.managers = None
         await self.images.shared.clear()
-        await asyncio.to_thread(shutil.rmtree, self.agent_directory, ignore_errors=True)
+        await run_in_thread_shielded(shutil.rmtree, self.agent_directory, ignore_errors=True)
         if failed:
             raise Unavailable(
                 "this node has left the cluster, but some containers could not be removed or "

@@ -48,7 +48,7 @@ class Etcd:
         try:
             async with asyncio.timeout(READY_S):
                 # etcd does not announce when it is ready, so ask it repeatedly.
-                while not await asyncio.to_thread(self._find_leader):  # noqa: ASYNC110
+                while not await asyncio.to_thread(self._find_leader):  # noqa: ASYNC110, TID251
                     await asyncio.sleep(0.05)
         except TimeoutError as error:
             log = (self._directory / "m0.log").read_text()[-500:]

@@ -260,7 +260,7 @@ class Process:
                 self._store, self._settings.member.node_id, status.term, now, is_current=True
             )
             with open(f"{self._settings.directory}.backup", "wb") as file:  # noqa: ASYNC230
-                while piece := await asyncio.to_thread(next, pieces, b""):
+                while piece := await asyncio.to_thread(next, pieces, b""):  # noqa: TID251
                     size += file.write(piece)
             took = time.monotonic() - began
             ended.set()

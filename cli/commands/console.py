@@ -16,6 +16,7 @@ from cli.console.upstream import Upstream
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError
 from cli.output.command import pass_client
+from common.asyncio_tasks import read_in_thread
 
 
 @click.command()
@@ -90,7 +91,7 @@ async def _serve(client: Client, port: int, open_it: bool) -> None:
                 f"Open this link; it works once:\n  {link}\nPress Ctrl-C to end the console."
             )
             if open_it and _has_screen():
-                await asyncio.to_thread(webbrowser.open, link)
+                await read_in_thread(webbrowser.open, link)
             await ended.wait()
         finally:
             await runner.cleanup()

@@ -1,6 +1,5 @@
 """Plans and deploys a compose file that was written in the console."""
 
-import asyncio
 import contextlib
 from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
@@ -12,6 +11,7 @@ from cli.console.deployed_files import stack_keeping
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError, HttpError
 from cli.flags.resolve_image import keep_image, pin_all
+from common.asyncio_tasks import read_in_thread
 from common.compose import project, stack
 from common.compose.builds import unbuilt
 from common.errors import Invalid
@@ -47,7 +47,7 @@ async def deploy(
 
 async def _in_thread(work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
     try:
-        return await asyncio.to_thread(work)
+        return await read_in_thread(work)
     except (OSError, HttpError) as error:
         raise CliError(
             "the connection to the daemon ended before its answer was complete; before you repeat "

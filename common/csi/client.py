@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
+from common.asyncio_tasks import read_in_thread
 from common.csi.messages import METHODS
 from common.errors import NotFound, Unavailable, describe
 from common.wire.protobuf import Codec
@@ -113,7 +114,7 @@ class CSIPlugins:
         path = self._directory / f"{name}{_SOCKET}"
         if not _NAME.fullmatch(name) or not path.exists():
             raise NotFound(f"storage plugin {name[:80]!r} is not here: there is no socket {path}")
-        client = await asyncio.to_thread(importlib.import_module, "grpclib.client")
+        client = await read_in_thread(importlib.import_module, "grpclib.client")
         channel = client.Channel(path=str(path), codec=Codec(ANSWER_MAX))
         try:
             yield Plugin(name, channel, client, self._time_limits)

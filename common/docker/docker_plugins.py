@@ -33,7 +33,7 @@ from aiohttp import (
     UnixConnector,
 )
 
-from common.asyncio_tasks import gather_or_cancel
+from common.asyncio_tasks import gather_or_cancel, read_in_thread
 from common.backoff import Backoff
 from common.config import Proxies
 from common.crypto.tls import public_client_context
@@ -119,7 +119,7 @@ class DockerPlugins:
         A plugin that has said what it implements is not asked again, unless its file has changed.
         With `awake`, leave out plugins whose last request had no answer and is less than 30 s old.
         """
-        places = await asyncio.to_thread(find, self._directories)
+        places = await read_in_thread(find, self._directories)
         present = set(places.values())
         self._known = {place: kinds for place, kinds in self._known.items() if place in present}
         now = asyncio.get_running_loop().time()
@@ -172,7 +172,7 @@ class DockerPlugins:
             await asyncio.sleep(wait_s)
 
     async def _find(self, name: str) -> Place:
-        places = await asyncio.to_thread(find, self._directories)
+        places = await read_in_thread(find, self._directories)
         place = places.get(name.removesuffix(":latest"))
         if place is None:
             directories = ", ".join(map(str, self._directories))
@@ -289,7 +289,7 @@ async def _post(place: Place, method: str, data: bytes, proxies: Proxies) -> tup
     if parts.scheme == "unix":
         connector, base = UnixConnector(parts.netloc + parts.path), "http://plugin"
     elif parts.scheme == "https":
-        context = await asyncio.to_thread(_context, place.tls)
+        context = await read_in_thread(_context, place.tls)
         connector, base = TCPConnector(ssl=context), f"https://{parts.netloc}"
     else:
         connector, base = TCPConnector(), f"http://{parts.netloc}"

@@ -1,11 +1,11 @@
 """Moves tasks when a user asks for it, so that services are spread evenly over the nodes again."""
 
-import asyncio
 from collections.abc import Container, Iterable, Sequence
 
 import msgspec
 from msgspec.structs import replace
 
+from common.asyncio_tasks import read_in_thread
 from common.errors import Conflict
 from common.model import extension_labels
 from common.model.base import Model
@@ -101,7 +101,7 @@ class Rebalancing:
         self, services: Sequence[Service], targets: Container[str] | None, *, dry: bool
     ) -> Sequence[Moved]:
         view = self._store.view()
-        found = await asyncio.to_thread(_find, view, services, targets)
+        found = await read_in_thread(_find, view, services, targets)
         if not dry:
             while await self._store.update(lambda tx: _mark(tx, found)):
                 pass

@@ -10,6 +10,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
+from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.backup.backup_file import BackupReader
 from common.backup.backup_key import parse_backup_key
 from common.clock import Clock
@@ -81,7 +82,7 @@ class AutomaticBackups:
         After the manager's start, it is unknown whether older backups are good.
         """
         try:
-            names = await asyncio.to_thread(self._names, self._clock.now())
+            names = await read_in_thread(self._names, self._clock.now())
             if names:
                 await _in_steps(_read(self._directory / names[-1], key))
                 self.checked_at, self._key = time_of(names[-1]), key
@@ -112,9 +113,9 @@ class AutomaticBackups:
         try:
             await _in_steps(_write(temporary, pieces))
             await _in_steps(_read(temporary, key))
-            await asyncio.to_thread(self._keep, temporary, now)
+            await run_in_thread_shielded(self._keep, temporary, now)
         finally:
-            await asyncio.to_thread(temporary.unlink, missing_ok=True)
+            await run_in_thread_shielded(temporary.unlink, missing_ok=True)
         self._key = key
 
     def _keep(self, temporary: Path, now: dt.datetime) -> None:
@@ -155,10 +156,7 @@ def _read(path: Path, key: str) -> Iterator[None]:
 
 
 async def _in_steps(work: Iterator[object]) -> None:
-    """Run `work` step by step in other threads.
-
-    After a cancellation, the current step still runs to its end in its thread.
-    """
+    """Run `work` step by step in other threads. A cancellation waits for the current step."""
     end = object()
-    while await asyncio.to_thread(next, work, end) is not end:
+    while await run_in_thread_shielded(next, work, end) is not end:
         pass

@@ -1,12 +1,12 @@
 """Reads a backup, and writes its state to a new Raft log, with which a manager can start."""
 
-import asyncio
 from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import BinaryIO, TypeVar
 
 import msgspec
 
+from common.asyncio_tasks import read_in_thread
 from common.backup.backup_file import BackupReader, Summary
 from common.backup.backup_key import parse_backup_key
 from common.errors import Invalid
@@ -99,7 +99,7 @@ async def make_log(
     restored state. Raises StorageFailed.
     """
     steps = restored(backup.tables, manager, index, backup.recovering)
-    tables = await asyncio.to_thread(_finished, steps)
+    tables = await read_in_thread(_finished, steps)
     lost = (node.manager_status for node in backup.view.find(Node))
     removed = tuple(status.raft_id for status in lost if status is not None and status.raft_id)
     term = backup.summary.term + 1

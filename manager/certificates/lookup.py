@@ -13,6 +13,8 @@ import socket
 import struct
 from pathlib import Path
 
+from common.asyncio_tasks import read_in_thread
+
 RESOLV_CONF = Path("/etc/resolv.conf")
 # The stub of systemd-resolved answers from /etc/hosts, too. This file names the servers behind it.
 STUB, BEHIND_STUB = "127.0.0.53", Path("/run/systemd/resolve/resolv.conf")
@@ -31,7 +33,7 @@ class NoAddress(Exception):
 
 async def addresses_of(host: str) -> list[str]:
     """Return at least one address, those of IPv4 first. Raises NoAddress."""
-    servers = await asyncio.to_thread(_servers)
+    servers = await read_in_thread(_servers)
     for server in servers:
         v4, v6 = await asyncio.gather(*(_ask(server, host, kind) for kind in (_A, _AAAA)))
         if v4 or v6:

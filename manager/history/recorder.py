@@ -6,6 +6,7 @@ from pathlib import Path
 
 import msgspec
 
+from common.asyncio_tasks import run_in_thread_shielded
 from common.clock import Clock
 from common.disk import files, stored
 from common.errors import ShoalError
@@ -46,7 +47,7 @@ class HistoryRecorder:
 
         Call this before Raft runs: its snapshots delete the data keys of files that were not read.
         """
-        saved = await asyncio.to_thread(self._load)
+        saved = await run_in_thread_shielded(self._load)
         self.timeline.load(saved.entries)
         self._version, self._entries = saved.version, tuple(self.timeline)
 
@@ -86,7 +87,7 @@ class HistoryRecorder:
     async def _save(self) -> None:
         saved = _Saved(self._version, tuple(self.timeline))
         if saved.entries != self._entries:
-            await asyncio.to_thread(self._write, saved)
+            await run_in_thread_shielded(self._write, saved)
 
     def _load(self) -> _Saved:
         """Return the saved timeline. If it cannot be read, return an empty one."""

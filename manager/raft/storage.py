@@ -23,6 +23,7 @@ from typing import Protocol, TypeVar
 
 import msgspec
 
+from common.asyncio_tasks import run_in_thread_shielded
 from common.disk.reserve import is_full
 from common.errors import Conflict
 from manager.raft.errors import LogCorrupted, OldFilesRemain, SnapshotGone, StorageFailed
@@ -221,7 +222,7 @@ class FileDisk:
 
     async def close(self) -> None:
         self._closing = True
-        await asyncio.to_thread(self._close)
+        await run_in_thread_shielded(self._close)
 
     async def _prune(self, meta: SnapshotMeta, pinned: Collection[SnapshotMeta]) -> None:
         def prune() -> None:

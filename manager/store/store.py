@@ -17,6 +17,7 @@ from typing import Protocol, TypeVar, cast
 
 import msgspec
 
+from common.asyncio_tasks import read_in_thread
 from common.clock import Clock
 from common.model.access import Caller
 from common.model.base import Object, Version
@@ -223,7 +224,7 @@ class Store:
             raise Pipeline.not_leader()
         async with pipeline.alone():
             tx = self._begin(pipeline)
-            result = await asyncio.to_thread(self.run, fn, tx)
+            result = await read_in_thread(self.run, fn, tx)
             if pipeline.stopped:
                 raise Pipeline.not_leader()
         await pipeline.commit(tx)

@@ -6,6 +6,7 @@ import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
+from common.asyncio_tasks import read_in_thread
 from common.disk import consumers, disk_room
 from common.disk.disk_room import Room
 
@@ -46,7 +47,7 @@ class DiskWatch:
         space has changed much. While a disk is nearly full, this also happens every `COUNT_S`
         seconds.
         """
-        rooms = await asyncio.to_thread(_rooms, self._state_dir)
+        rooms = await read_in_thread(_rooms, self._state_dir)
         low = {directory: room for directory, room in rooms.items() if room.is_low}
         now = asyncio.get_running_loop().time()
         # Change the warnings rarely, because each change is sent to the managers.
@@ -56,7 +57,7 @@ class DiskWatch:
             return
         warnings = []
         for directory in sorted(low):
-            found = await asyncio.to_thread(
+            found = await read_in_thread(
                 consumers.measure, self._state_dir, directory, self._names()
             )
             warnings.append(disk_room.warning(directory, rooms[directory], found))

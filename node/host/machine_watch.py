@@ -14,6 +14,7 @@ from pathlib import Path
 
 import msgspec
 
+from common.asyncio_tasks import read_in_thread
 from common.waiting import wait_set
 from node.host.address import Interface, machine_interfaces
 from worker.network.netlink.notifications import drain, interface_changes
@@ -103,7 +104,7 @@ class MachineWatch:
     async def _look(self, *, interfaces: bool) -> bool:
         """Read the facts and tell the subscribers. Return False if they could not be read."""
         try:
-            new = await asyncio.to_thread(self._read, interfaces)
+            new = await read_in_thread(self._read, interfaces)
         except OSError as error:
             log.warning("cannot read this machine's addresses and name servers: %s", error)
             return False

@@ -13,6 +13,7 @@ import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
+from common.asyncio_tasks import read_in_thread
 from common.clock import Clock
 from common.config import DaemonConfig
 from common.crypto.tls import Credentials, load_chain
@@ -172,7 +173,7 @@ class AccessPort:
         from manager.access import certificates
         from manager.api.accesses import is_host
 
-        config, interfaces = self._config, await asyncio.to_thread(machine_interfaces)
+        config, interfaces = self._config, await read_in_thread(machine_interfaces)
         given = config.access_addr or self._listen.rpartition(":")[0]
         host, self.port = listening(given, PORT, interfaces)
         if self.own_context is not None:
@@ -183,7 +184,7 @@ class AccessPort:
         remedy = "stop what uses it, or set access_addr in shoald.toml"
         with contextlib.ExitStack() as stack:
             if self._server is None:
-                opened = stack.enter_context(await asyncio.to_thread(bind, host, self.port, remedy))
+                opened = stack.enter_context(await read_in_thread(bind, host, self.port, remedy))
             names = {*hosts, *config.api_names, config.hostname or socket.gethostname()}
             names |= {"localhost", "127.0.0.1", address.rpartition(":")[0]}
             names |= {one for interface in interfaces for one in interface.addresses}

@@ -5,13 +5,12 @@ images/HEX       the files of the shared images, each named after its digest
 images.txt       the names of the images that are complete
 """
 
-import asyncio
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import msgspec
 
-from common.asyncio_tasks import run_in_thread_shielded
+from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.clock import Clock
 from common.docker.image_reference import Reference, parse
 from common.errors import Conflict, Invalid, NotFound, Unavailable
@@ -60,7 +59,7 @@ class ClusterFiles:
         view, now = store.view(), self._clock.now()
         pieces = live_backup(store, manager.node_id, term, now, is_current=True, key=key)
         await run_in_thread_shielded(_write, directory / STATE, pieces)
-        needed = await asyncio.to_thread(NeededImages().of, view, with_tasks=True)
+        needed = await read_in_thread(NeededImages().of, view, with_tasks=True)
         files, complete, lacking = SharedFiles(directory / IMAGES), [], []
         for name in needed.values():
             try:
@@ -92,7 +91,7 @@ async def read(directory: Path, key: str) -> Contents:
     """Decode the state in `directory`, and verify the images. Raises as `read_backup` does."""
     try:
         backup = await run_in_thread_shielded(_read_state, directory / STATE, key)
-        listed = await asyncio.to_thread((directory / IMAGE_LIST).read_text)
+        listed = await read_in_thread((directory / IMAGE_LIST).read_text)
     except FileNotFoundError as error:
         raise Invalid(f"the backup of the cluster lacks {Path(error.filename).name}") from error
     files, images = SharedFiles(directory / IMAGES), [parse(line) for line in listed.split()]
@@ -101,7 +100,7 @@ async def read(directory: Path, key: str) -> Contents:
             await files.verify(name)
         except NotFound as error:
             raise Invalid(f"the image {_short(name)} in the backup is damaged") from error
-    needed = await asyncio.to_thread(NeededImages().of, backup.view, with_tasks=True)
+    needed = await read_in_thread(NeededImages().of, backup.view, with_tasks=True)
     there = {name.digest for name in images}
     return Contents(backup, files, images, [n for n in needed.values() if n.digest not in there])
 

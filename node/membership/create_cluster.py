@@ -1,11 +1,10 @@
 """Carries out `swarm init`. If it fails, the node deletes its new files."""
 
-import asyncio
 import logging
 import socket
 from functools import partial
 
-from common.asyncio_tasks import run_in_thread_shielded
+from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.crypto.tls import MANAGER
 from common.errors import Unavailable
 from common.waiting import at_most
@@ -34,10 +33,10 @@ async def create_cluster(swarm: Swarm, asked: InitRequest) -> str:
     """Create a cluster with this node as its first manager. Return the node's id."""
     async with swarm.exclusively():
         check_init(asked, swarm.deps.config)
-        interfaces = await asyncio.to_thread(machine_interfaces)
+        interfaces = await read_in_thread(machine_interfaces)
         config, ids = swarm.deps.config, swarm.deps.ids
         state = first_identity(asked, config, ids, interfaces, ids.new())
-        await asyncio.to_thread(check_data_port, asked.data_path_port or config.data_path_port)
+        await read_in_thread(check_data_port, asked.data_path_port or config.data_path_port)
         bound = await bind_in_thread(partial(bind_asked, state.listen, config))
         try:
             await _create(swarm, asked, state, bound)

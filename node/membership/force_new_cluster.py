@@ -1,11 +1,11 @@
 """Changes this node's files and addresses for `swarm init --force-new-cluster`."""
 
-import asyncio
 import shutil
 from collections.abc import Sequence
 
 from msgspec.structs import replace
 
+from common.asyncio_tasks import run_in_thread_shielded
 from common.clock import Clock
 from common.config import DaemonConfig
 from common.disk import stored
@@ -103,7 +103,7 @@ async def continue_with_rest(files: IdentityFiles, state: NodeIdentity, clock: C
     directory = files.raft_directory
     new = directory.with_name("raft.new")
     # The directory exists if an earlier call has failed.
-    await asyncio.to_thread(shutil.rmtree, new, ignore_errors=True)
+    await run_in_thread_shielded(shutil.rmtree, new, ignore_errors=True)
     damaged, fresh = (
         FileDisk(each, state.raft_id, keyring=files.keyring) for each in (directory, new)
     )
@@ -120,5 +120,5 @@ async def continue_with_rest(files: IdentityFiles, state: NodeIdentity, clock: C
         new.rename(directory)
         sync_directory(directory.parent)
 
-    await asyncio.to_thread(exchange)
+    await run_in_thread_shielded(exchange)
     return last

@@ -1,7 +1,6 @@
 """Finds a manager's node id and addresses in its Raft log, when `state.json` is lost."""
 
-import asyncio
-
+from common.asyncio_tasks import read_in_thread
 from common.clock import Clock
 from common.errors import Invalid
 from common.model.cluster import Cluster
@@ -26,7 +25,7 @@ async def rebuild_identity(files: IdentityFiles, clock: Clock, trouble: Invalid)
     """
     store = Store(clock)
     try:
-        raft_id = await asyncio.to_thread(owner_of, files.raft_directory)
+        raft_id = await read_in_thread(owner_of, files.raft_directory)
         disk = FileDisk(files.raft_directory, raft_id, keyring=files.keyring)
         try:
             configuration = await load_state(disk, store)
@@ -42,7 +41,7 @@ async def rebuild_identity(files: IdentityFiles, clock: Clock, trouble: Invalid)
     data_address = (node and node.status.addr) or host
     # Where the user asked to listen is lost, and it may not have been everywhere. But `host` may
     # belong to a router.
-    is_own = data_address == host or is_here(host, await asyncio.to_thread(machine_interfaces))
+    is_own = data_address == host or is_here(host, await read_in_thread(machine_interfaces))
     return NodeIdentity(
         node_id=own.node_id,
         cluster_id=clusters[0].id,

@@ -9,7 +9,7 @@ import contextlib
 import logging
 from functools import partial
 
-from common.asyncio_tasks import run_in_thread_shielded
+from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.crypto import tls
 from common.crypto.csr import new_csr
 from common.crypto.tls import MANAGER, Credentials
@@ -43,10 +43,10 @@ async def join_cluster(swarm: Swarm, asked: JoinRequest) -> None:
         token = join_tokens.parse(asked.join_token)
         config = swarm.deps.config
         remotes = _remotes(asked.remote_addrs, config.listen_port)
-        interfaces = await asyncio.to_thread(machine_interfaces)
+        interfaces = await read_in_thread(machine_interfaces)
         source = ""
         if not (asked.advertise_addr or config.advertise_addr):
-            source = await asyncio.to_thread(_source, remotes)
+            source = await read_in_thread(_source, remotes)
         own = addresses(asked, config, interfaces, source)
         key, request = await run_in_process(new_csr)
         body = IssueRequest(

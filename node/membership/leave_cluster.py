@@ -1,8 +1,8 @@
 """Carries out `swarm leave`, or says what would be lost by it."""
 
-import asyncio
 import logging
 
+from common.asyncio_tasks import read_in_thread
 from common.errors import ShoalError, Unavailable
 from node.membership.local_state import AwaitsKey
 from node.membership.member import ClusterMembership
@@ -64,7 +64,7 @@ async def _check_leave(swarm: Swarm, other_managers: int) -> None:
         )
     if swarm.is_manager:
         raise Unavailable(_warning(other_managers))
-    if await asyncio.to_thread(files.has_log):
+    if await read_in_thread(files.has_log):
         raise Unavailable(
             f"This node is a manager that does not run, and {files.raft_directory} may hold the "
             "last copy of the cluster's state. Copy that directory, or see that other managers "

@@ -11,6 +11,7 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
+from common.asyncio_tasks import read_in_thread
 from common.disk.reserve import MANAGER_PAUSED, is_full
 from common.errors import NoLeader
 from manager.raft.storage import SEGMENT_BYTES
@@ -35,7 +36,7 @@ class PausedManager:
         )
 
     async def wait_for_room(self) -> None:
-        while not await asyncio.to_thread(has_room, self._directory):  # noqa: ASYNC110 - no event
+        while not await read_in_thread(has_room, self._directory):  # noqa: ASYNC110 - no event
             await asyncio.sleep(LOOK_S)
 
     @property

@@ -4,12 +4,12 @@ If all are lost, `restore_cluster` starts from a backup. If this manager is left
 `force_new_cluster` starts from its Raft log. Either way, this node becomes the only manager.
 """
 
-import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 
 import msgspec
 
+from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.errors import Conflict, ShoalError, Unavailable
 from manager.backup.restore import Backup
 from manager.force_new_cluster import Prospect, check_lost, prospect, wait_until_leader_lost
@@ -101,13 +101,13 @@ async def force_new_cluster(swarm: Swarm, asked: InitRequest) -> str:
         check_lost(_running_manager(swarm))
         before = swarm.member
         assert before is not None
-        interfaces = await asyncio.to_thread(machine_interfaces)
+        interfaces = await read_in_thread(machine_interfaces)
         state = before.state
         alone = readdressed(asked, state, swarm.deps.config, interfaces)
         await swarm.close()
         try:
             await continue_alone(swarm.deps.files, alone, swarm.deps.clock)
-            await asyncio.to_thread(swarm.deps.files.save_state, alone)
+            await run_in_thread_shielded(swarm.deps.files.save_state, alone)
             state = alone
         finally:
             member = ClusterMembership(swarm.deps, state, before.trust.credentials, recovered=True)
@@ -132,10 +132,10 @@ async def _continue_with_rest(swarm: Swarm, asked: InitRequest, damage: LogCorru
     state, deps = before.state, swarm.deps
     if any(one.node_id != state.node_id for one in state.managers):
         raise Conflict(f"other managers may have all of the log. {damage}")
-    interfaces = await asyncio.to_thread(machine_interfaces)
+    interfaces = await read_in_thread(machine_interfaces)
     state = readdressed(asked, state, deps.config, interfaces)
     await continue_with_rest(deps.files, state, deps.clock)
-    await asyncio.to_thread(deps.files.save_state, state)
+    await run_in_thread_shielded(deps.files.save_state, state)
     member = ClusterMembership(deps, state, before.trust.credentials, recovered=True)
     swarm.run(member)
     await swarm.wait_leader(member)

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Iterable
 
 import msgspec
 
-from common.asyncio_tasks import run_in_thread_shielded
+from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.backup.backup_file import Summary
 from common.clock import Clock
 from common.config import DaemonConfig, Proxies
@@ -63,9 +63,9 @@ async def prepare(
     """Prepare a restore on this node, without changing anything."""
     state, credentials, against = None, None, []
     try:
-        interfaces = await asyncio.to_thread(machine_interfaces)
+        interfaces = await read_in_thread(machine_interfaces)
         state = first_identity(asked, config, ids, interfaces, backup.summary.cluster_id)
-        (await asyncio.to_thread(bind_asked, state.listen, config)).close()
+        (await read_in_thread(bind_asked, state.listen, config)).close()
         credentials = await _make_credentials(backup, state, clock, config.proxies)
     except ShoalError as error:
         against.append(str(error))
@@ -173,11 +173,11 @@ async def write_files(
     the node a member of the cluster. If the daemon crashes before this step, the node is in no
     cluster.
     """
-    await asyncio.to_thread(files.begin)
+    await run_in_thread_shielded(files.begin)
     index = _restored_index(backup, now)
     guard = guard_of(backup.cluster.unlock_key)
-    await asyncio.to_thread(files.keyring.set_guard, guard, index)
-    await asyncio.to_thread(files.save_credentials, credentials, sealed=True)
+    await run_in_thread_shielded(files.keyring.set_guard, guard, index)
+    await run_in_thread_shielded(files.save_credentials, credentials, sealed=True)
     node = Node(
         id=state.node_id,
         spec=NodeSpec(role=Role.MANAGER),

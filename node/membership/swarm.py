@@ -19,7 +19,13 @@ from typing import Any
 
 import msgspec
 
-from common.asyncio_tasks import cancel_and_wait, first_error, race
+from common.asyncio_tasks import (
+    cancel_and_wait,
+    first_error,
+    race,
+    read_in_thread,
+    run_in_thread_shielded,
+)
 from common.backoff import Backoff
 from common.crypto.tls import Credentials, Expired
 from common.errors import (
@@ -99,7 +105,7 @@ class Swarm(LocalNodeState):
                 # Files may remain from an interrupted join or leave. If the disk refuses to delete
                 # them, the next start tries again.
                 with contextlib.suppress(OSError):
-                    await asyncio.to_thread(files.wipe)
+                    await run_in_thread_shielded(files.wipe)
                 return None
             state, credentials = found
             if trust_clock:
@@ -158,11 +164,11 @@ class Swarm(LocalNodeState):
         """
         files = self.deps.files
         try:
-            return await asyncio.to_thread(files.load, guard)
+            return await run_in_thread_shielded(files.load, guard)
         except NoState as error:
             state = await rebuild_identity(files, self.deps.clock, error)
-            await asyncio.to_thread(files.put_state_aside, error)
-            await asyncio.to_thread(files.save_state, state)
+            await run_in_thread_shielded(files.put_state_aside, error)
+            await run_in_thread_shielded(files.save_state, state)
             return await self._load(guard)
         except NoCredentials as error:
             return error.state, await replace_credentials(
@@ -170,7 +176,7 @@ class Swarm(LocalNodeState):
             )
 
     async def _resume(self, state: NodeIdentity, credentials: Credentials) -> None:
-        if state.raft_id and not await asyncio.to_thread(self.deps.files.has_log):
+        if state.raft_id and not await read_in_thread(self.deps.files.has_log):
             if all(one.node_id == state.node_id for one in state.managers):
                 raise Invalid(
                     f"the Raft log in {self.deps.files.raft_directory} is missing, and this node "
@@ -298,7 +304,7 @@ class Swarm(LocalNodeState):
         """End the membership, and delete its files. The cluster's containers and networks stay."""
         await self.close()
         self.phase = Inactive()
-        await asyncio.to_thread(self.deps.files.wipe)
+        await run_in_thread_shielded(self.deps.files.wipe)
 
     @contextlib.asynccontextmanager
     async def exclusively(self, *, member: bool = False) -> AsyncIterator[None]:

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Iterator
 
 from aiohttp import web
 
+from common.asyncio_tasks import read_in_thread
 from common.errors import NotLeader
 from node.api.server.backend import Backend
 from node.host.address import bind, split_port
@@ -41,7 +42,7 @@ class Collector:
         node_id = daemon.swarm.node_id
         for metric in engine_metrics.engine_metrics(daemon.engine, daemon.version, node_id):
             yield metric
-        for metric in await asyncio.to_thread(
+        for metric in await read_in_thread(
             lambda: list(engine_metrics.machine_metrics(daemon.config.state_dir))
         ):
             yield metric
@@ -114,7 +115,7 @@ async def serving(daemon: Backend, address: str) -> AsyncIterator[None]:
     runner = web.AppRunner(app, access_log=None, handle_signals=False, shutdown_timeout=1.0)
     await runner.setup()
     try:
-        listening = await asyncio.to_thread(bind, host, port, may_be_late=True)
+        listening = await read_in_thread(bind, host, port, may_be_late=True)
         server, cap = runner.server, new_cap()
         assert server is not None, "the runner has been set up"
         accepting = await asyncio.get_running_loop().create_server(

@@ -218,7 +218,7 @@ async def test_a_restart_after_autolock_was_turned_on_keeps_the_timeline(
             dropped.set()
 
         async def slowly(_: object) -> None:
-            await asyncio.to_thread(dropped.wait, 10)
+            await asyncio.to_thread(dropped.wait, 10)  # noqa: TID251
 
         monkeypatch.setattr(Keyring, "drop_unused", drop_unused)
         monkeypatch.setattr(Manager, "catch_up", slowly)

@@ -302,7 +302,7 @@ async def test_a_node_that_is_killed_while_it_leaves_can_leave_again(tmp_path: P
         copy = tmp_path / "copy"
 
         async def forget() -> None:
-            await asyncio.to_thread(shutil.copytree, machine.directory, copy)
+            await asyncio.to_thread(shutil.copytree, machine.directory, copy)  # noqa: TID251
 
         machine.swarm.forget = forget
         await leave_cluster(machine.swarm, force=True)

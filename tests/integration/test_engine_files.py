@@ -385,7 +385,7 @@ async def test_a_committed_layer_restores_the_changed_files(engine: Engine, tmp_
     layer, directory = tmp_path / "layer.tar", tmp_path / "layer"
     layer.write_bytes(await whole(engine.files.layer(ref)))
     directory.mkdir()
-    await asyncio.to_thread(unpack, layer, directory, 1 << 30)
+    await asyncio.to_thread(unpack, layer, directory, 1 << 30)  # noqa: TID251
     exported = members(await whole(engine.files.export(ref)))
     assert (directory / "new").read_text() == "new\n"
     assert os.stat(directory / "second").st_ino == os.stat(directory / "new").st_ino

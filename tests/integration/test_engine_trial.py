@@ -44,4 +44,4 @@ async def test_a_trial_that_fails_itself_refuses_nothing(node: EngineNode, caplo
     assert "cannot try the start of a container" in caplog.text
     pid = node.engine.shim_pid
     children = Path(f"/proc/{pid}/task/{pid}/children")
-    await asyncio.to_thread(wait_until, lambda: not children.read_text(), "it is reaped", 30)
+    await asyncio.to_thread(wait_until, lambda: not children.read_text(), "it is reaped", 30)  # noqa: TID251

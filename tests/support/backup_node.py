@@ -61,7 +61,7 @@ class BackupNode:
 
     async def plain(self, *arguments: str | Path) -> str:
         """Run restic as a user would, on the repository in `directory`."""
-        done = await asyncio.to_thread(
+        done = await asyncio.to_thread(  # noqa: TID251
             subprocess.run,
             [restic.find(), "--no-cache", "--repo", self.directory, *arguments],
             env={"RESTIC_PASSWORD": self.repository.password},

@@ -128,7 +128,7 @@ class FakePlugin:
 async def serve(plugin: Any, socket: Path, ready: Callable[[], Awaitable[None]]) -> None:
     """Serve the plugin at `socket` until the block of `ready` ends."""
     server = Server([plugin], codec=Codec(1 << 20))  # type: ignore[arg-type]
-    await asyncio.to_thread(_make_room, socket)
+    await asyncio.to_thread(_make_room, socket)  # noqa: TID251
     await server.start(path=str(socket))
     try:
         await ready()

@@ -8,11 +8,11 @@ close idle connections to a task (`SERVER_OPTIONS` in `worker/proxy/plan.py`). S
 their network is a request in flight, whichever node or process of HAProxy it comes from.
 """
 
-import asyncio
 from collections.abc import Iterable
 from ipaddress import IPv4Interface
 from pathlib import Path
 
+from common.asyncio_tasks import read_in_thread
 from common.protocol.dispatcher import DRAIN_S
 from common.waiting import at_most
 from worker.agent import sockets
@@ -32,11 +32,11 @@ async def drain(pid: int, route: IPv4Interface | None = None, grace_s: float = 0
     directory = Path(f"/proc/{pid}/net")
     # The kernel sends no notification when a namespace's last connection ends.
     async with at_most(DRAIN_S):
-        await poll(lambda: asyncio.to_thread(_looks_idle, directory))
+        await poll(lambda: read_in_thread(_looks_idle, directory))
         return
     if route is not None:
         async with at_most(grace_s - DRAIN_S):
-            await poll(lambda: asyncio.to_thread(lambda: not _is_asked(directory, route)))
+            await poll(lambda: read_in_thread(lambda: not _is_asked(directory, route)))
 
 
 def is_idle(tcp: Iterable[str], udp: Iterable[str]) -> bool:

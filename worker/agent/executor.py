@@ -7,7 +7,6 @@ Each container is stored with the id of its task. So the executor finds the cont
 the daemon crashes just after the creation.
 """
 
-import asyncio
 import contextlib
 import functools
 import logging
@@ -18,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 import msgspec
 
 from common.apart import calculate
+from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.config import ResourceAccess
 from common.errors import Conflict, NotFound
 from common.model import route_label, routes
@@ -247,7 +247,7 @@ class EngineExecutor:
         plan = await calculate(effort(task.spec), lambda: container_config.plan(*given))
         body = self._runs.configured(task, plan.body)
         if routes.is_proxy(task):
-            await asyncio.to_thread(self._proxy.control.prepare)
+            await run_in_thread_shielded(self._proxy.control.prepare)
             body = proxy_container.confined(body, self._proxy.control.directory)
         if container_config.container_spec(task).api_socket:
             self._sockets.open(task.id)
@@ -323,7 +323,7 @@ class EngineExecutor:
         if os.path.basename(runtime) not in _KERNEL_SOCKETS:
             return ""
         netns = container.sandbox.netns
-        return await asyncio.to_thread(routed_ports.open_ports, container.pid, netns, own.ip, ports)
+        return await read_in_thread(routed_ports.open_ports, container.pid, netns, own.ip, ports)
 
     async def stop(self, task: Task) -> None:
         container = self._find(task.id)

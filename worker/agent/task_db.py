@@ -13,6 +13,7 @@ from pathlib import Path
 
 import msgspec
 
+from common.asyncio_tasks import run_in_thread_shielded
 from common.disk import stored
 from common.model.task import Task, TaskStatus
 from common.protocol.timing import RETRY_MAX_S
@@ -52,8 +53,8 @@ class TaskDatabase:
         self._entries: dict[str, Entry | None] = {}  # changes to write; None deletes the task
         self._facts: dict[str, str] = {}
         self._news = asyncio.Event()
-        # If a caller is cancelled, its thread continues to use the file. This lock keeps the file
-        # open until the thread is done.
+        # Two callers may each have a thread that uses the file. This lock keeps the file
+        # open until both are done.
         self._in_use = threading.Lock()
         self._ended = False
 
@@ -67,13 +68,13 @@ class TaskDatabase:
         """
         try:
             try:
-                return await asyncio.to_thread(self._open)
+                return await run_in_thread_shielded(self._open)
             except _TROUBLE as error:
-                await asyncio.to_thread(self._close)
+                await run_in_thread_shielded(self._close)
                 if not _is_damage(error):
                     raise
-                await asyncio.to_thread(self._put_aside, error)
-                return await asyncio.to_thread(self._open)
+                await run_in_thread_shielded(self._put_aside, error)
+                return await run_in_thread_shielded(self._open)
         except _TROUBLE as error:
             log.error("cannot read the task database %s: %s", self._path, error)
             return [], {}
@@ -107,7 +108,7 @@ class TaskDatabase:
         entries, self._entries = self._entries, {}
         facts, self._facts = self._facts, {}
         try:
-            await asyncio.to_thread(self._write, entries, facts)
+            await run_in_thread_shielded(self._write, entries, facts)
         except BaseException as error:
             self._entries = entries | self._entries
             self._facts = facts | self._facts
@@ -121,7 +122,7 @@ class TaskDatabase:
         """Write the remaining changes to disk, and close the file."""
         await self.flush()
         self._ended = True
-        await asyncio.to_thread(self._close)
+        await run_in_thread_shielded(self._close)
 
     def _open(self) -> tuple[list[Entry], dict[str, str]]:
         with self._in_use:

@@ -16,6 +16,7 @@ from pathlib import Path
 
 import msgspec
 
+from common.asyncio_tasks import run_in_thread_shielded
 from common.clock import Clock
 from common.disk import files, stored
 from common.protocol.usage_history import LENGTH, STEP_S, UsageSeries
@@ -130,7 +131,7 @@ class UsageHistory:
 
     async def run(self) -> None:
         """Measure the usage every STEP_S seconds, until cancelled."""
-        await asyncio.to_thread(self._load)
+        await run_in_thread_shielded(self._load)
         try:
             while True:
                 now = self._clock.now().timestamp()
@@ -139,9 +140,9 @@ class UsageHistory:
                 step = int((self._clock.now().timestamp() + 1) // STEP_S)
                 self.hour.add(step, self._rates(await self._measure()))
                 if step % SAVE_STEPS == 0:
-                    await asyncio.to_thread(self._save, self.hour.pack())
+                    await run_in_thread_shielded(self._save, self.hour.pack())
         finally:
-            await asyncio.to_thread(self._save, self.hour.pack())
+            await run_in_thread_shielded(self._save, self.hour.pack())
 
     def _rates(self, usages: Sequence[ContainerUsage]) -> dict[str, tuple[float, float]]:
         """Return how many CPUs and how much memory each service uses, by service id.

@@ -14,7 +14,7 @@ import sys
 from collections.abc import Callable, Coroutine, Sequence
 from pathlib import Path
 
-from common.asyncio_tasks import race, run_in_thread_shielded
+from common.asyncio_tasks import race, read_in_thread, run_in_thread_shielded
 from common.errors import Conflict, ShoalError
 from worker.backups import pause_process
 from worker.engine.engine import Engine
@@ -163,5 +163,5 @@ class _Process:
     async def end(self) -> None:
         if self._process is not None:
             self._process.kill()
-            await asyncio.to_thread(self._process.wait)
+            await read_in_thread(self._process.wait)
         self._socket.close()

@@ -1,6 +1,5 @@
 """The commands of restic that Shoal uses."""
 
-import asyncio
 import contextlib
 import os
 import re
@@ -11,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from common.asyncio_tasks import run_in_own_thread, run_in_thread_shielded
+from common.asyncio_tasks import read_in_thread, run_in_own_thread, run_in_thread_shielded
 from common.disk.consumers import size_text
 from common.disk.disk_room import read_room
 from common.disk.disk_usage import disk_usage
@@ -179,7 +178,7 @@ class Restic:
 
 async def check_room(directory: Path, snapshots: Sequence[Snapshot]) -> None:
     """Raise Conflict if the files of `snapshots` would fill the disk of `directory`."""
-    room = await asyncio.to_thread(read_room, directory)
+    room = await read_in_thread(read_room, directory)
     needed, free = sum(one.size for one in snapshots), max(room.free - room.reserve, 0)
     if needed > free:
         names = ", ".join(one.name for one in snapshots)

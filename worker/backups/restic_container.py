@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from common.asyncio_tasks import race, run_in_own_thread
+from common.asyncio_tasks import race, read_in_thread, run_in_own_thread
 from common.config import DaemonConfig
 from common.disk import files
 from common.errors import Conflict, NotFound, ShoalError
@@ -100,7 +100,7 @@ class ResticHost:
         """Raise ShoalError if this machine lacks a program, or the repository's directory."""
         access = access_to(repository)
         for program in ("restic", "ssh") if access.needs_ssh else ("restic",):
-            if not await asyncio.to_thread(restic.find, program):
+            if not await read_in_thread(restic.find, program):
                 raise NotFound(f"this node has no program {program}; {restic.INSTALL}")
         if not access.directory:
             return access
@@ -125,7 +125,7 @@ class ResticHost:
     async def _run(self, repository: Repository, command: Command) -> Output:
         access = await self.check(repository)
         await self._images.ensure_empty(IMAGE)
-        body = await asyncio.to_thread(self._body, access, command)
+        body = await read_in_thread(self._body, access, command)
         variables = access.variables | proxies.variables(self.config.proxies)
         exports = "".join(f"export {k}={shlex.quote(v)}\n" for k, v in variables.items())
         texts = {f"{FILES}/{name}": text for name, text in access.files.items()}
@@ -280,7 +280,7 @@ class _Run:
         while quiet_s < self._command.quiet_s:
             await asyncio.sleep(1)
             quiet_s += 1
-            read, written = await asyncio.to_thread(_traffic, self._container.pid)
+            read, written = await read_in_thread(_traffic, self._container.pid)
             if self._command.on_written is not None:
                 self._command.on_written(written)
             moved = read + written - self._printed

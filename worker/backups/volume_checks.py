@@ -1,11 +1,10 @@
 """Shows that backups can be used: restores them into scratch space, and starts services on them."""
 
-import asyncio
 import secrets
 from collections.abc import Collection
 from pathlib import Path
 
-from common.asyncio_tasks import run_in_thread_shielded
+from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.errors import Conflict, NotFound, ShoalError
 from common.protocol.backups import BackupTask
 from common.waiting import at_most
@@ -45,7 +44,7 @@ async def _original(host: ResticHost, task_id: str) -> tuple[ContainerRecord, li
         raise NotFound(f"task {task_id} has no container on this node any more; try again")
     directory = MemoryFiles(host.config.run_dir / "files").directory(found[0].id)
     paths = [directory / str(number) for number in range(len(found[0].files))]
-    return found[0], await asyncio.to_thread(lambda: [path.read_bytes() for path in paths])
+    return found[0], await read_in_thread(lambda: [path.read_bytes() for path in paths])
 
 
 async def _try(

@@ -1,9 +1,9 @@
 """Backs up volumes as they are at one moment."""
 
-import asyncio
 from collections.abc import Sequence
 from pathlib import Path
 
+from common.asyncio_tasks import read_in_thread
 from common.disk.disk_usage import disk_usage
 from common.errors import Conflict, Invalid
 from common.model.backups import Snapshot
@@ -30,7 +30,7 @@ async def save_volumes(restic: Restic, task: BackupTask) -> BackupResult:
     for _ in range(ATTEMPTS):
         async with staged(engine, [one.name for one in present], task.pause_s, to_copy) as copy:
             paused_s = max(paused_s, copy.paused_s)
-            empty = await asyncio.to_thread(_without_data, copy.directory, present)
+            empty = await read_in_thread(_without_data, copy.directory, present)
             saved = []
             for volume in (one for one in present if one.name not in empty):
                 snapshot = Snapshot(

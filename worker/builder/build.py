@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from common.asyncio_tasks import gather_or_cancel
+from common.asyncio_tasks import gather_or_cancel, run_in_thread_shielded
 from common.clock import Clock
 from common.docker.image_reference import parse
 from common.errors import Invalid, NotFound, NotSupported, ShoalError, Unavailable
@@ -152,7 +152,7 @@ class Builder:
 
     def _remove(self, workspace: Workspace) -> None:
         """Remove the files of a build in the background."""
-        self._background.start(asyncio.to_thread(workspace.remove), "remove a build's files")
+        self._background.start(run_in_thread_shielded(workspace.remove), "remove a build's files")
 
     async def _sources(self, request: Request, report: Report) -> list[State]:
         """Return the images of --cache-from.

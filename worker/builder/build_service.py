@@ -13,7 +13,7 @@ from urllib.parse import unquote
 
 import msgspec
 
-from common.asyncio_tasks import race, run_in_thread_shielded
+from common.asyncio_tasks import race, read_in_thread, run_in_thread_shielded
 from common.clock import Clock
 from common.disk.disk_usage import disk_usage
 from common.disk.remove_tree import remove_tree
@@ -112,7 +112,7 @@ class Builds:
                         container.id,
                         error,
                     )
-        await asyncio.to_thread(self._clear)
+        await run_in_thread_shielded(self._clear)
 
     def _clear(self) -> None:
         remove_tree(self._running)
@@ -198,7 +198,7 @@ class Builds:
         if now - self._shrunk < _SHRINK_S:
             return
         self._shrunk = now
-        total = (await asyncio.to_thread(shutil.disk_usage, self._running)).total
+        total = (await read_in_thread(shutil.disk_usage, self._running)).total
         await self.prune(lambda _: True, keep=total // _SHARE)
 
     async def cached(self) -> list[Cached]:
@@ -220,7 +220,7 @@ class Builds:
             )
             for step in self._images.build_cache
         ]
-        found += await asyncio.to_thread(self._directories, self._busy_mounts())
+        found += await read_in_thread(self._directories, self._busy_mounts())
         return sorted(found, key=lambda one: one.used)
 
     def _count_layers(self, step: Step, counted: set[str]) -> int:

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequen
 from pathlib import Path
 from typing import IO
 
-from common.asyncio_tasks import run_in_thread_shielded
+from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.config import Proxies
 from common.docker.dockerignore import DockerIgnore, names
 from common.errors import Invalid
@@ -73,7 +73,7 @@ class Context:
         else:
             login = await web_login(address, client)
             file = directory / await download(address, directory, "", "", self._proxies, login)
-            if await asyncio.to_thread(_is_archive, file):
+            if await read_in_thread(_is_archive, file):
                 return await self.take_all(_read_all(file))
             file.rename(directory / DEFAULT)
             self.is_dockerfile = True
@@ -133,7 +133,7 @@ def _is_archive(file: Path) -> bool:
 
 async def _read_all(file: Path) -> AsyncIterator[bytes]:
     with file.open("rb") as source:
-        while chunk := await asyncio.to_thread(source.read, _CHUNK):
+        while chunk := await read_in_thread(source.read, _CHUNK):
             yield chunk
 
 

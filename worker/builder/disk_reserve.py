@@ -5,6 +5,7 @@ import contextlib
 from collections.abc import Sequence
 from pathlib import Path
 
+from common.asyncio_tasks import read_in_thread
 from common.disk import disk_room
 from common.disk.consumers import size_text
 from common.errors import Unavailable
@@ -16,7 +17,7 @@ async def check(directories: Sequence[Path]) -> None:
     """Raise Unavailable if one of `directories` is on a disk that has only its reserve left."""
     for directory in directories:
         with contextlib.suppress(OSError):  # the build reports a disk that fails
-            room = await asyncio.to_thread(disk_room.read_room, directory)
+            room = await read_in_thread(disk_room.read_room, directory)
             if room.free < room.reserve:
                 raise Unavailable(
                     f"the disk of {directory} has no room for this build: its last "

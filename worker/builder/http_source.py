@@ -1,6 +1,5 @@
 """Downloads files for ADD, and build contexts, from web servers."""
 
-import asyncio
 import contextlib
 import email.utils
 import hashlib
@@ -10,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import SplitResult, unquote, urlsplit
 
-from common.asyncio_tasks import run_in_thread_shielded
+from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.config import Proxies
 from common.crypto.tls import public_client_context
 from common.errors import Invalid, Unavailable, describe
@@ -91,7 +90,7 @@ async def _answer(
     import aiohttp  # imported on first use, to save memory
 
     timeout = aiohttp.ClientTimeout(total=None, connect=_SILENT_S, sock_read=_SILENT_S)
-    context = await asyncio.to_thread(public_client_context)
+    context = await read_in_thread(public_client_context)
     proxy, headers = proxy_for(_parsed(url), proxies), {"Authorization": login} if login else {}
     try:
         async with (

@@ -1,6 +1,5 @@
 """Builds one stage of a Dockerfile, instruction by instruction."""
 
-import asyncio
 import contextlib
 import datetime as dt
 import os
@@ -12,6 +11,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from common.asyncio_tasks import read_in_thread
 from common.errors import Forbidden, Invalid
 from common.printable import printable
 from worker.builder import (
@@ -326,7 +326,7 @@ class StageBuilder:
 
         Return None if the layer is empty.
         """
-        if await asyncio.to_thread(_is_empty, path):
+        if await read_in_thread(_is_empty, path):
             return None
         return await self._shared.images.incoming.add_layer(path)
 
@@ -394,7 +394,7 @@ class StageBuilder:
         with incoming.temporary(1) as (path,):
             async with incoming.directory() as directory:
                 size = await self._shared.engine.files.take_layer(ref, path, directory / "fs")
-                if await asyncio.to_thread(_is_empty, path):
+                if await read_in_thread(_is_empty, path):
                     return None
                 return await incoming.add_unpacked_layer(path, directory, size)
 

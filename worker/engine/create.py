@@ -1,6 +1,5 @@
 """Creates containers from a request, an image, networks and volumes."""
 
-import asyncio
 import contextlib
 import socket
 from collections.abc import AsyncIterator
@@ -10,7 +9,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from common.asyncio_tasks import run_in_own_thread, run_in_thread_shielded
+from common.asyncio_tasks import read_in_thread, run_in_own_thread, run_in_thread_shielded
 from common.clock import Clock
 from common.errors import Invalid, NotFound, NotSupported, ShoalError
 from common.ids import Ids
@@ -242,7 +241,7 @@ class Creation:
             return self._with_image(point, in_use)
         if point.type == "bind":
             await run_in_own_thread(partial(_check_source, point, request.make_source))
-            await asyncio.to_thread(mount_propagation.check, point.source, point.propagation)
+            await read_in_thread(mount_propagation.check, point.source, point.propagation)
         if point.type != "volume":
             return point
         in_use.volumes.add(point.name)

@@ -225,19 +225,19 @@ class Engine:
         Raises Unavailable if the shim does not answer, Invalid if `userns_remap` does not work
         here, and OSError.
         """
-        await asyncio.to_thread(self._bundles.apparmor.load)
+        await run_in_thread_shielded(self._bundles.apparmor.load)
         if self._users.ranges[0]:
             await run_in_process(
                 userns_probe.check, str(self._disk.root.parent), *self._users.ranges
             )
         # A crash during an update may have left this cgroup.
         trial = f"{self._bundles.parent}/{devices.TRIAL}"
-        await asyncio.to_thread(self._hierarchy.remove, trial)
-        for record, state in await asyncio.to_thread(self._disk.load):
+        await run_in_thread_shielded(self._hierarchy.remove, trial)
+        for record, state in await run_in_thread_shielded(self._disk.load):
             self._containers.adopt(record, state)
         await self.volumes.open()
         ended = await self._recovery.at_start()
-        await asyncio.to_thread(self._memory.keep, {c.id for c in self._containers})
+        await run_in_thread_shielded(self._memory.keep, {c.id for c in self._containers})
         await self.volumes.adopt(
             {c.id: volumes_of(c.record.mounts) for c in self._containers if c.live}
         )
@@ -264,7 +264,7 @@ class Engine:
         self._closing = True
         await self._background.close()
         await self._shim.close()
-        await asyncio.to_thread(self._hierarchy.discard_empty, self._bundles.parent)
+        await run_in_thread_shielded(self._hierarchy.discard_empty, self._bundles.parent)
 
     @property
     def shim_pid(self) -> int:

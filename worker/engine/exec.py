@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from common.asyncio_tasks import read_in_thread
 from common.errors import Conflict, Invalid, NotFound
 from common.fd_ready import ready
 from common.ids import Ids
@@ -198,7 +199,7 @@ class Execs:
         process = self._process(entry)
         own = msgspec.structs.replace(container.config, user=config.user or container.config.user)
         # Call `seccomp` in a thread, because it may write the filter to a file.
-        seccomp = await asyncio.to_thread(self._bundles.seccomp, container, config.privileged)
+        seccomp = await read_in_thread(self._bundles.seccomp, container, config.privileged)
         answer = await self._shim.request(
             "exec",
             fds,

@@ -75,7 +75,7 @@ class Freezer:
                 with contextlib.suppress(OSError):  # the container has just ended
                     self._hierarchy.freeze(cgroup, False)
 
-        await asyncio.to_thread(thaw, [self.cgroup(container) for container in containers])
+        await run_in_thread_shielded(thaw, [self.cgroup(container) for container in containers])
 
     def thaw_later(self, container: Container) -> None:
         """Try to unfreeze a container until it works, because nobody wants it to be frozen."""

@@ -19,7 +19,7 @@ from typing import Any
 
 import msgspec
 
-from common.asyncio_tasks import run_in_thread_shielded
+from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.clock import Clock
 from common.config import DaemonConfig
 from common.errors import Conflict, Invalid, ShoalError, Unavailable
@@ -152,9 +152,9 @@ class Lifecycle:
         spec = _sandbox_spec(container)
         await self._networks.try_sandbox(msgspec.structs.replace(spec, host_ports=ports))
         layers = {id: self._images.lower_dirs(id) for id in images_of(container.record)}
-        configuration = await asyncio.to_thread(self._bundles.configuration, container, layers, {})
+        configuration = await read_in_thread(self._bundles.configuration, container, layers, {})
         limits = configuration["linux"]["resources"]
-        await asyncio.to_thread(
+        await run_in_thread_shielded(
             trial_start.try_limits, self._hierarchy, self._bundles.parent, limits
         )
         volumes = set(volumes_of(container.record.mounts))

@@ -1,6 +1,5 @@
 """Removes containers, with their files and anonymous volumes."""
 
-import asyncio
 import contextlib
 import logging
 
@@ -64,14 +63,14 @@ class Removal:
                 await self._lifecycle.kill(container, "SIGKILL")
         if container.owner:
             record = msgspec.structs.replace(container.record, owner="")
-            await asyncio.to_thread(self._disk.save_record, record)
+            await run_in_thread_shielded(self._disk.save_record, record)
             container.record = record
 
     async def kill_and_remove(self, container: Container, volumes: bool, by_user: bool) -> None:
         """Kill and remove a container. If it is started again meanwhile, try again."""
         if by_user:
             # Do not kill a container that cannot be removed. Only tasks and builds must always end.
-            await asyncio.to_thread(self._disk.check_writable)
+            await run_in_thread_shielded(self._disk.check_writable)
         for _ in range(_KILLS):
             if container.live:
                 with contextlib.suppress(Conflict):  # the container has just ended

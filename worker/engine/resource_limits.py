@@ -1,6 +1,5 @@
 """Finds out which resource limits the kernel can set, and changes those of a container."""
 
-import asyncio
 import contextlib
 import os
 from typing import TypeVar
@@ -48,14 +47,16 @@ class ResourceLimits:
 
     async def supported(self) -> cgroups.Supported:
         """Return which limits this machine's kernel can set."""
-        return await asyncio.to_thread(self._hierarchy.supported, self._bundles.parent)
+        return await run_in_thread_shielded(self._hierarchy.supported, self._bundles.parent)
 
     async def possible(self, limits: L) -> L:
         """Return `limits` without those that this kernel cannot set."""
         limits = kernel_limits.possible(limits, await self.supported())
         if not (limits.blkio_weight or limits.blkio_weight_device):
             return limits
-        if await asyncio.to_thread(devices.weighs_disks, self._hierarchy, self._bundles.parent):
+        if await run_in_thread_shielded(
+            devices.weighs_disks, self._hierarchy, self._bundles.parent
+        ):
             return limits
         return msgspec.structs.replace(limits, blkio_weight=0, blkio_weight_device=None)
 

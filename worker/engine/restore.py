@@ -8,6 +8,7 @@ import contextlib
 import logging
 from typing import Any
 
+from common.asyncio_tasks import run_in_thread_shielded
 from common.errors import ShoalError, Unavailable
 from worker.background_tasks import BackgroundTasks
 from worker.engine import restart_policy
@@ -172,7 +173,7 @@ class Recovery:
             leaving = container_id in self._removed or container_id.startswith(".")
             if found[container_id]["running"] and not leaving:
                 # The container runs although its directory is missing.
-                record = await asyncio.to_thread(self._disk.lost, container_id)
+                record = await run_in_thread_shielded(self._disk.lost, container_id)
                 known[container_id] = self._containers.adopt(record, State())
             else:
                 await self._forget(container_id, found[container_id])

@@ -1,10 +1,10 @@
 """Measures containers for `docker top`, `docker stats` and the node's metrics."""
 
-import asyncio
 import contextlib
 from collections.abc import Sequence
 from typing import Any
 
+from common.asyncio_tasks import read_in_thread
 from common.clock import Clock
 from common.errors import Conflict
 from worker.engine import stats
@@ -37,11 +37,9 @@ class Statistics:
         cgroup = self._bundles.cgroup(container)
         with contextlib.suppress(FileNotFoundError):  # the container has just ended
             if container.live and ps_arguments.strip() in ("", "-ef"):
-                return await asyncio.to_thread(
-                    stats.top, self._hierarchy, cgroup, self._clock.now()
-                )
+                return await read_in_thread(stats.top, self._hierarchy, cgroup, self._clock.now())
             if container.live:
-                return await asyncio.to_thread(stats.ps, self._hierarchy, cgroup, ps_arguments)
+                return await read_in_thread(stats.ps, self._hierarchy, cgroup, ps_arguments)
         raise Conflict(f"container {container.name} is not running")
 
     async def stats(self, ref: str, before: Sample | None = None) -> Sample:
@@ -51,7 +49,7 @@ class Statistics:
         CPU use from both.
         """
         container = self._containers.find(ref)
-        sample = await asyncio.to_thread(self._sample, container)
+        sample = await read_in_thread(self._sample, container)
         empty = {"cpu_usage": {"total_usage": 0}, "throttling_data": {}}
         return sample | {
             "preread": before["read"] if before else "0001-01-01T00:00:00Z",
@@ -64,7 +62,7 @@ class Statistics:
             RunningContainer(container, self._bundles.cgroup(container))
             for container in self._containers.running()
         ]
-        return await asyncio.to_thread(measure, running, self._hierarchy)
+        return await read_in_thread(measure, running, self._hierarchy)
 
     def _sample(self, container: Container) -> dict[str, Any]:
         used = None

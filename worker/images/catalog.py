@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 import msgspec
 
-from common.asyncio_tasks import run_in_thread_shielded
+from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.docker.image_reference import Reference
 from common.errors import Conflict, Invalid, NotFound, ShoalError, Unavailable
 from worker.images.store import tags
@@ -113,7 +113,7 @@ class Catalog:
         """Add or update an image whose files are in the store, and give it the names `named`."""
         self._on_use(record.id)
         with lost_files():
-            raw = await asyncio.to_thread(self._store.read_blob, record.id)
+            raw = await read_in_thread(self._store.read_blob, record.id)
         found = details(raw, named[0].familiar if named else record.id)
         async with self._writing:
             # Set the details while this method has the lock. Otherwise, a `remove` that runs at the

@@ -5,6 +5,7 @@ import contextlib
 import logging
 from collections.abc import Callable, Sequence
 
+from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.clock import Clock
 from common.config import ImageCleanup
 from common.disk.disk_room import read_room
@@ -48,7 +49,7 @@ class ImageCleaner:
 
     async def run(self) -> None:
         """Remove old images regularly, until cancelled."""
-        await asyncio.to_thread(self._last_use.open)
+        await run_in_thread_shielded(self._last_use.open)
         while True:
             try:
                 await self.clean()
@@ -67,7 +68,7 @@ class ImageCleaner:
         Raises OSError, Unavailable.
         """
         missing, self._missing = self._missing, 0
-        room = await asyncio.to_thread(read_room, self._images.directory)
+        room = await read_in_thread(read_room, self._images.directory)
         excess = max(old_images.excess(room, self._rules), missing)
         if self._rules.disk_percent == 100:
             excess = 0
@@ -81,9 +82,9 @@ class ImageCleaner:
                     image_id, force=True, in_use=self._users, pulled_only=self._rules.pulled_only
                 )
                 gone.append(image_id)
-        await asyncio.to_thread(self._last_use.save)
+        await run_in_thread_shielded(self._last_use.save)
         if gone:
-            after = await asyncio.to_thread(read_room, self._images.directory)
+            after = await read_in_thread(read_room, self._images.directory)
             log.info(
                 "removed images that were not used for long",
                 extra={

@@ -1,6 +1,5 @@
 """Makes images from tar streams (`load`, `import`, `commit`), and streams from images (`save`)."""
 
-import asyncio
 import datetime as dt
 import json
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
@@ -8,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from common.asyncio_tasks import run_in_thread_shielded
+from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.docker.image_reference import Reference, parse, with_tag
 from common.errors import Invalid
 from worker.images.catalog import Catalog, lost_files
@@ -53,13 +52,13 @@ class ImageArchives:
             await self._incoming.receive(stream, path)
             with full_disk(self._store.directory):
                 plain = await run_in_thread_shielded(archives.expand, path, expanded)
-            archive = await asyncio.to_thread(archives.Archive, plain, manifests.platform())
+            archive = await read_in_thread(archives.Archive, plain, manifests.platform())
             with archive:
-                images = await asyncio.to_thread(archive.images)
+                images = await read_in_thread(archive.images)
                 if aliases and len(images) != 1:
                     raise Invalid(f"the archive has {len(images)} images instead of one")
                 if aliases:
-                    images = [await asyncio.to_thread(archive.with_aliases, images[0], aliases)]
+                    images = [await read_in_thread(archive.with_aliases, images[0], aliases)]
                 for found in images:
                     loaded += await self._load_one(archive, found, report)
         return loaded
@@ -75,7 +74,9 @@ class ImageArchives:
             report({"status": "Loading layer", "id": diff_id[7:19], "progressDetail": {}})
             layers.append(await self._load_layer(archive, member, diff_id))
         record = await self._incoming.add_config(found.config, layers)
-        came = [await asyncio.to_thread(self._store.put_blob, data) for data in found.documents]
+        came = [
+            await run_in_thread_shielded(self._store.put_blob, data) for data in found.documents
+        ]
         record = msgspec.structs.replace(record, manifests=tuple(came), loaded=True)
         await self._catalog.add(record, [*named, *found.digests])
         self._catalog.publish(
@@ -176,7 +177,7 @@ class ImageArchives:
         async with self._incoming.keeping_files():
             chunks = archives.save(self._store, chosen.values())
             with lost_files():
-                while (chunk := await asyncio.to_thread(next, chunks, None)) is not None:
+                while (chunk := await run_in_thread_shielded(next, chunks, None)) is not None:
                     yield chunk
 
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.config import DaemonConfig, Proxies
 from common.docker.image_reference import SHARED_HOST, Reference, is_shared, parse, with_tag
 from common.errors import Conflict, NotFound, ShoalError
@@ -71,7 +72,7 @@ class Images:
 
     async def open(self) -> None:
         """Read the images from disk, and clean up after a crash. Raises Unavailable."""
-        await asyncio.to_thread(self._open)
+        await run_in_thread_shielded(self._open)
 
     async def close(self) -> None:
         """Stop all downloads and uploads, and close the connections to registries.
@@ -378,16 +379,14 @@ class Images:
             records = [self.record(self.get(ref).id) for ref in refs]
             with lost_files():
                 if len(refs) == 1 and refs[0] != records[0].id:
-                    known = await asyncio.to_thread(
-                        several_platforms.members, self._store, *records
-                    )
+                    known = await read_in_thread(several_platforms.members, self._store, *records)
                     records = [record for record, _ in known[1]] if known else records
                 if len(records) == 1:
-                    data = await asyncio.to_thread(archives.manifest_of, self._store, *records)
-                    digest = await asyncio.to_thread(self._store.put_blob, data)
+                    data = await run_in_thread_shielded(archives.manifest_of, self._store, *records)
+                    digest = await run_in_thread_shielded(self._store.put_blob, data)
                     found = [(msgspec.structs.replace(records[0], manifests=(digest,)), digest)]
                 else:
-                    found, digest = await asyncio.to_thread(
+                    found, digest = await run_in_thread_shielded(
                         several_platforms.join, self._store, records
                     )
             for number, (record, _) in reversed([*enumerate(found)]):
@@ -427,7 +426,9 @@ class Images:
             record = msgspec.structs.replace(self.record(ref), pulled=False)
             new = record.id not in self._store.index.images
             if new:
-                await asyncio.to_thread(self._store.put_blob, self._catalog.details(record).raw)
+                await run_in_thread_shielded(
+                    self._store.put_blob, self._catalog.details(record).raw
+                )
             await self._catalog.add(record, named)
         if new:
             self._catalog.publish("create", record.id, {"name": record.id})
@@ -443,7 +444,7 @@ class Images:
         """
         async with self.incoming.keeping_files():
             packed = [await self._pusher.packed(self.record(id), _nothing) for id in images]
-            found, _ = await asyncio.to_thread(several_platforms.join, self._store, packed)
+            found, _ = await run_in_thread_shielded(several_platforms.join, self._store, packed)
             for number, (record, digest) in enumerate(found):
                 digests = [name.with_digest(digest) for name in named]
                 await self._catalog.add(record, digests if number else [*named, *digests])
@@ -459,7 +460,7 @@ class Images:
         index, ids = self._store.index, set[str]()
         for record in (index.images[id] for id in set(index.tags.values())):
             if record.manifests and not record.pulled:
-                found = await asyncio.to_thread(several_platforms.members, self._store, record)
+                found = await read_in_thread(several_platforms.members, self._store, record)
                 ids.update(member.id for member, _ in (found[1] if found else ()))
         return ids
 

@@ -3,12 +3,11 @@
 Each file is named after its digest, so images that have a layer in common share its file.
 """
 
-import asyncio
 from collections.abc import Callable
 from pathlib import Path
 from typing import NoReturn
 
-from common.asyncio_tasks import run_in_thread_shielded
+from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.docker.image_reference import Reference
 from common.errors import NotFound
 from worker.images.shared_source import SharedSource
@@ -33,7 +32,7 @@ class SharedFiles:
     async def verify(self, name: Reference) -> None:
         """Compare all files of an image with their digests."""
         for part in await parts_of(name, _source(name, self._local)):
-            if await asyncio.to_thread(self._local, part.digest) is None:
+            if await read_in_thread(self._local, part.digest) is None:
                 raise NotFound(f"the file {part.digest[:19]} of {name.familiar} is missing")
 
     async def give(self, name: Reference, store: SharedStore, now: float) -> None:

@@ -1,6 +1,5 @@
 """Reads the files of a shared image from the nodes of the cluster, in place of a registry."""
 
-import asyncio
 import hashlib
 import os
 import shutil
@@ -10,7 +9,7 @@ from typing import TypeVar
 
 import aiohttp
 
-from common.asyncio_tasks import run_in_thread_shielded
+from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.docker.image_reference import SHARED_LOST, Reference
 from common.errors import Invalid, NotFound, ShoalError, Unavailable, describe
 from common.protocol.layer_peers import ImagePeer
@@ -56,7 +55,7 @@ class SharedSource:
         return await self._small(descriptor.digest, manifests.MAX_CONFIG)
 
     async def download(self, descriptor: Descriptor, path: Path, report: Report) -> None:
-        if own := await asyncio.to_thread(self._local, descriptor.digest):
+        if own := await read_in_thread(self._local, descriptor.digest):
             await run_in_thread_shielded(_link, own, path)
             return
 
@@ -77,9 +76,9 @@ class SharedSource:
         await self._from_any(from_node)
 
     async def _small(self, digest: str, limit: int) -> bytes:
-        own = await asyncio.to_thread(self._local, digest)
-        if own is not None and (await asyncio.to_thread(own.stat)).st_size <= limit:
-            return await asyncio.to_thread(own.read_bytes)
+        own = await read_in_thread(self._local, digest)
+        if own is not None and (await read_in_thread(own.stat)).st_size <= limit:
+            return await read_in_thread(own.read_bytes)
 
         async def from_node(node: ImagePeer) -> bytes:
             async with self._ask(node, digest, 0, True) as response:

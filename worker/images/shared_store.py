@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Collection
 from functools import partial
 from pathlib import Path
 
-from common.asyncio_tasks import run_in_thread_shielded
+from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.disk import files
 from common.disk.disk_room import read_room
 from common.disk.remove_tree import remove_tree
@@ -124,10 +124,10 @@ class SharedStore:
 
     async def _fetch(self, source: ImageSource, part: Descriptor, report: Report) -> None:
         path = self.blob(part.digest)
-        own = await asyncio.to_thread(self.local, part.digest)
+        own = await read_in_thread(self.local, part.digest)
         if own == path:
             return
-        free = (await asyncio.to_thread(read_room, self._blobs)).free
+        free = (await read_in_thread(read_room, self._blobs)).free
         if own is None and free < part.size + RESERVE:
             raise DiskFull(
                 f"no space left on the disk of {self._directory}: {free / 1e6:.0f} MB are free, "

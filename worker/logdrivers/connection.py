@@ -11,6 +11,7 @@ import socket
 import ssl
 from collections.abc import Callable
 
+from common.asyncio_tasks import read_in_thread
 from common.backoff import Backoff
 from common.crypto.tls import public_client_context
 from common.errors import describe
@@ -152,7 +153,7 @@ async def _stream(endpoint: Endpoint) -> tuple[asyncio.StreamReader, asyncio.Str
         return await asyncio.open_unix_connection(endpoint.path)
     context = None
     if endpoint.tls is not None:
-        context = await asyncio.to_thread(_context, endpoint.tls)
+        context = await read_in_thread(_context, endpoint.tls)
     return await asyncio.open_connection(endpoint.host, endpoint.port, ssl=context)
 
 

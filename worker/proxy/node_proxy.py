@@ -18,7 +18,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from common.asyncio_tasks import run_in_thread_shielded
+from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.backoff import Backoff
 from common.errors import Unavailable
 from common.model.routes import PROXY
@@ -75,7 +75,7 @@ class NodeProxy:
 
     async def ready(self) -> None:
         """Wait until a proxy can start. Without the table, it would refuse every request."""
-        await asyncio.to_thread(self.control.prepare)
+        await run_in_thread_shielded(self.control.prepare)
         await self._is_known.wait()
 
     async def start(self, start: Callable[[], Awaitable[None]], runs: Callable[[], bool]) -> None:
@@ -89,14 +89,14 @@ class NodeProxy:
             async with asyncio.timeout(SETTLE_S), self._lock:
                 if self._worker is not None:
                     text = await self.control.ask(statistics.COMMAND)
-                    return await asyncio.to_thread(statistics.parse, text, self._worker.state)
+                    return await read_in_thread(statistics.parse, text, self._worker.state)
         return []
 
     async def run(self) -> None:
         """Send changes to HAProxy until cancelled."""
         await self._is_known.wait()
         async with self._lock:
-            self._worker = await asyncio.to_thread(self._read_saved)
+            self._worker = await read_in_thread(self._read_saved)
         backoff, pause_s, seen = Backoff(1.0, CHECK_S), CHECK_S, self._installed
         while True:
             try:
@@ -104,7 +104,7 @@ class NodeProxy:
                     await self._changed.wait()
             except TimeoutError:
                 # A package manager that is still at work may have left the program unusable.
-                before, seen = seen, await asyncio.to_thread(container.installed)
+                before, seen = seen, await read_in_thread(container.installed)
                 self._installed = seen if seen == before else ()
             self._changed.clear()
             try:
@@ -204,7 +204,7 @@ class NodeProxy:
         """Let `begin` start a worker, and wait until it has read `wanted`. Raises Unavailable."""
         state, token = plan.first_state(wanted), os.urandom(8).hex()
         await self._set_worker(None)
-        installed = await asyncio.to_thread(container.installed)
+        installed = await read_in_thread(container.installed)
         files = haproxy_config.files(state, wanted, token, ipv6=container.has_ipv6())
         try:
             await run_in_thread_shielded(self.control.write, files)

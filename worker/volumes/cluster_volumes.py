@@ -20,7 +20,7 @@ from pathlib import Path
 
 import msgspec
 
-from common.asyncio_tasks import run_in_thread_shielded
+from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.backoff import Backoff
 from common.csi.client import CSIPlugins
 from common.disk import stored
@@ -120,7 +120,7 @@ class ClusterVolumes:
         async with asyncio.TaskGroup() as group:
             self._group = group
             # Volumes of an earlier daemon stay mounted until a manager sends the list of volumes.
-            for id, meta in (await asyncio.to_thread(_leftovers, self._directory)).items():
+            for id, meta in (await read_in_thread(_leftovers, self._directory)).items():
                 self._places.setdefault(id, _Place(_volume(id, meta)))
             while True:
                 if await self._info.ask_plugins():
@@ -216,7 +216,7 @@ class ClusterVolumes:
         if await remove_lost(directory):
             return True
         published = directory / csi_node.PUBLISHED
-        return place.has_mount and not await asyncio.to_thread(mount.is_mounted, published)
+        return place.has_mount and not await read_in_thread(mount.is_mounted, published)
 
     def places(self, task: Task) -> dict[str, Mounted]:
         """Return the mounted volumes of `task`, by their paths in the container.
@@ -284,7 +284,7 @@ class ClusterVolumes:
             )
             await csi_node.mount(self._plugins, volume, directory)
             published = directory / csi_node.PUBLISHED
-            place.has_mount = await asyncio.to_thread(mount.is_mounted, published)
+            place.has_mount = await read_in_thread(mount.is_mounted, published)
             place.is_mounted = True
             self._wake()
             return
@@ -309,7 +309,7 @@ async def forget(directory: Path, plugins: CSIPlugins) -> None:
                 "cannot unmount volume %s of the cluster that this node left: %s", id, error
             )
 
-    found = await asyncio.to_thread(_leftovers, directory)
+    found = await read_in_thread(_leftovers, directory)
     await asyncio.gather(*(one(id, meta) for id, meta in found.items()))
 
 

@@ -5,7 +5,7 @@ import contextlib
 import logging
 from pathlib import Path
 
-from common.asyncio_tasks import run_in_thread_shielded
+from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.csi.client import CSIPlugins
 from common.csi.messages import STAGES, capability, types
 from common.errors import ShoalError
@@ -83,7 +83,7 @@ class NodeInfo:
 
         Return whether a new plugin has answered.
         """
-        names = await asyncio.to_thread(self._plugins.names)
+        names = await read_in_thread(self._plugins.names)
         now = asyncio.get_running_loop().time()
         self._found = {name: info for name, info in self._found.items() if name in names}
         known = set(self._found)

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Protocol
 from weakref import WeakValueDictionary
 
-from common.asyncio_tasks import run_in_own_thread, run_in_thread_shielded
+from common.asyncio_tasks import read_in_thread, run_in_own_thread, run_in_thread_shielded
 from common.errors import Invalid, ShoalError, Unavailable
 from common.to_process import run_in_process
 from worker.volumes import mount, options
@@ -75,9 +75,9 @@ class MountRefs:
         """
         async with self._locks.setdefault(name, asyncio.Lock()):
             # If a driver serves the files itself and was restarted, its earlier mount is broken.
-            if await remove_lost(await asyncio.to_thread(mount.mount_point, place)):
+            if await remove_lost(await read_in_thread(mount.mount_point, place)):
                 self._lost.add(name)
-            if not await asyncio.to_thread(mount.is_mounted, place):
+            if not await read_in_thread(mount.is_mounted, place):
                 if self._mounts is not None:
                     await run_in_thread_shielded(mount.replace_by_link, place, self._mounts)
                 others = self._holders.get(name, set()) - {holder}
@@ -110,8 +110,8 @@ class MountRefs:
         containers keep their old mounts. Raises the errors of `content`.
         """
         async with self._locks.setdefault(name, asyncio.Lock()):
-            is_there = await asyncio.to_thread(mount.is_mounted, place)
-            if self._mounts is None or not is_there or await asyncio.to_thread(is_our_link, place):
+            is_there = await read_in_thread(mount.is_mounted, place)
+            if self._mounts is None or not is_there or await read_in_thread(is_our_link, place):
                 return
             await content.detach(place)
             await run_in_thread_shielded(mount.replace_by_link, place, self._mounts)

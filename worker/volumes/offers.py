@@ -1,11 +1,10 @@
 """Sends the files of local volumes to other nodes, if the leader has allowed it."""
 
-import asyncio
 from collections.abc import AsyncGenerator, Callable, Generator, Sequence
 
 import msgspec
 
-from common.asyncio_tasks import run_in_thread_shielded
+from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.errors import Conflict, NotFound, ShoalError
 from worker.volumes.api_view import Volume
 from worker.volumes.mount import holds_mounts
@@ -42,7 +41,7 @@ class VolumeOffers:
         Raises Conflict if a running container uses the volume, or something is mounted there.
         """
         self._check_unused(volume.name)
-        if await asyncio.to_thread(holds_mounts, self._volumes.root / volume.name):
+        if await read_in_thread(holds_mounts, self._volumes.root / volume.name):
             raise Conflict(f"something is mounted in volume {volume.name}; unmount it")
         while len(self._offers) >= OFFERS_MAX:
             del self._offers[next(iter(self._offers))]

@@ -19,7 +19,7 @@ from typing import TypeVar
 
 import msgspec
 
-from common.asyncio_tasks import gather_or_cancel, run_in_thread_shielded
+from common.asyncio_tasks import gather_or_cancel, read_in_thread, run_in_thread_shielded
 from common.backoff import Backoff
 from common.disk import stored
 from common.docker.docker_plugins import VOLUME_DRIVER, DockerPlugins, PluginError
@@ -216,7 +216,7 @@ class Drivers:
         Safe to repeat. Raises PluginError, OSError.
         """
         await run_in_thread_shielded(mount.detach, place)
-        if id := await asyncio.to_thread(mounted_as, place):
+        if id := await read_in_thread(mounted_as, place):
             await self._ask(driver, "Unmount", {"Name": name, "ID": id}, _Answer, _MOUNT_S)
             await run_in_thread_shielded(forget, place)
 

@@ -1,12 +1,11 @@
 """Mounts and unmounts the volumes that have options or a driver."""
 
-import asyncio
 import logging
 from collections.abc import Iterable
 from functools import partial
 from pathlib import Path
 
-from common.asyncio_tasks import run_in_thread_shielded
+from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.errors import Conflict, ShoalError
 from worker.volumes import mount, options
 from worker.volumes.api_view import (
@@ -100,7 +99,7 @@ class VolumeMounts:
         place = self._place(volume)
         if not self.holders(volume.name):
             await run_in_thread_shielded(mount.detach, place)
-        elif volume.plain and await asyncio.to_thread(mount.is_mounted, place):
+        elif volume.plain and await read_in_thread(mount.is_mounted, place):
             raise Conflict(
                 f"containers that run have volume {volume.name}, which may have options or a "
                 "driver: give these with -o and --driver, or stop the containers first"

@@ -11,7 +11,12 @@ from functools import partial
 
 import aiohttp
 
-from common.asyncio_tasks import cancel_and_wait, run_in_own_thread, run_in_thread_shielded
+from common.asyncio_tasks import (
+    cancel_and_wait,
+    read_in_thread,
+    run_in_own_thread,
+    run_in_thread_shielded,
+)
 from common.disk.disk_usage import Usage, measure
 from common.errors import Conflict, NotFound, NotSupported, ShoalError, describe
 from common.model.extension_labels import STACK
@@ -117,7 +122,7 @@ class VolumeRequestHandler:
         """
         copies: tuple[str, ...] = ()
         with contextlib.suppress(OSError):  # the next session tries again
-            copies = await asyncio.to_thread(incoming_ids, self._volumes.root)
+            copies = await read_in_thread(incoming_ids, self._volumes.root)
         if copies and takes_reports:
             await send(VolumesChanged(report=VolumeReport(), copies=copies))
         elif copies:
@@ -233,7 +238,7 @@ class VolumeRequestHandler:
             found = [volume] if (volume := self._volumes.record(request.name)) else []
         else:
             found = list(filter(_stays, self._volumes.records()))
-        disk = await asyncio.to_thread(os.statvfs, self._volumes.root)
+        disk = await read_in_thread(os.statvfs, self._volumes.root)
         sizes = await self._sizes(found)
         described = (
             LocalVolume(

@@ -12,7 +12,7 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
-from common.asyncio_tasks import run_in_own_thread, run_in_thread_shielded
+from common.asyncio_tasks import read_in_thread, run_in_own_thread, run_in_thread_shielded
 from common.clock import Clock
 from common.disk.disk_usage import disk_usage
 from common.errors import Conflict, Invalid, NotFound, ShoalError
@@ -93,11 +93,11 @@ class Volumes:
         no longer exists.
         """
         # The engine does not change containers yet, so another thread can read them.
-        self._volumes = await asyncio.to_thread(self._directories.load, self._in_use)
-        await asyncio.to_thread(self._marks.load, self._volumes)
+        self._volumes = await run_in_thread_shielded(self._directories.load, self._in_use)
+        await run_in_thread_shielded(self._marks.load, self._volumes)
         for volume in [v for v in self._volumes.values() if v.lost is not Lost.UNREAD]:
             try:
-                await asyncio.to_thread(self._clean_up, volume)
+                await run_in_thread_shielded(self._clean_up, volume)
             except OSError as error:  # the next start of the daemon tries again
                 _log.error("cannot clean up volume %s: %s", volume.name, error)
         self._report(*self._volumes)
@@ -268,14 +268,14 @@ class Volumes:
         Release 0.3.0 wrote no marks, so a service may count on any of them. The leader clears the
         others once it has been upgraded, too. The file `stamp` exists after the first start.
         """
-        if await asyncio.to_thread(stamp.exists):
+        if await read_in_thread(stamp.exists):
             return
         for volume in self.records() if in_cluster else ():
             if volume.plain and ANONYMOUS not in volume.labels and not self._marks.get(volume.name):
                 await self.protect(volume.name)
         if self._marks.are_written:
             with contextlib.suppress(OSError):  # the next start tries again
-                await asyncio.to_thread(stamp.touch)
+                await run_in_thread_shielded(stamp.touch)
 
     async def set_mark(self, name: str, mark: VolumeMark) -> None:
         """Store the leader's mark of a volume, unless the volume is missing. Raises OSError."""
@@ -325,7 +325,7 @@ class Volumes:
             try:
                 # Keep a volume that another container has used since it was marked for removal.
                 if name in self._marked:
-                    await asyncio.to_thread(self.keep, name)
+                    await run_in_thread_shielded(self.keep, name)
                 if volume := self._volumes.get(name):
                     await self._mounts.give_back(volume, holder)
             except OSError as error:
@@ -364,7 +364,7 @@ class Volumes:
         """
         if not self._find(name).plain:
             return -1
-        return await asyncio.to_thread(disk_usage, self.path(name))
+        return await read_in_thread(disk_usage, self.path(name))
 
     def users(self, name: str) -> Names:
         """Return the ids of the containers that use the volume."""
@@ -463,7 +463,7 @@ class Volumes:
         """
         async with self._locked(name):
             if name in self._volumes:
-                if await asyncio.to_thread(self._directories.moved_by, name) == move_id:
+                if await read_in_thread(self._directories.moved_by, name) == move_id:
                     return
                 raise Conflict(f"a volume {name} was created here during the move; remove it")
             await uninterrupted(self._place(name, move_id))

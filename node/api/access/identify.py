@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
+from common.asyncio_tasks import read_in_thread
 from common.model.access import ALL_STACKS, AccessRole, Caller
 from node.listeners.access_port import fingerprint_of
 from node.listeners.http_connection import Connection
@@ -67,7 +68,7 @@ async def _at_other_end(transport: asyncio.Transport) -> Caller | str:
         return _admin((transport.get_extra_info("peername") or ("",))[0], "address")
     _, uid, _ = struct.unpack("iII", raw.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
     # In a thread, because the names of users may come from a directory server.
-    return _admin(await asyncio.to_thread(_user_name, uid) if uid else "root", "user")
+    return _admin(await read_in_thread(_user_name, uid) if uid else "root", "user")
 
 
 def _common_name(name: Any) -> str:

@@ -1,10 +1,10 @@
 """Routes of /shoal/access: client certificates with a role. Not in Docker's API."""
 
-import asyncio
 from pathlib import Path
 
 from aiohttp import web
 
+from common.asyncio_tasks import read_in_thread
 from common.crypto.tls import roots_of
 from common.model.access import NewAccess
 from common.model.caller import current_caller
@@ -34,7 +34,7 @@ class AccessRoutes:
         asked, daemon = await params.read(request, NewAccess), self._daemon
         manager, trusted = leading_manager(daemon), b""
         if daemon.config.tlsverify:  # its addresses show a certificate of the admin's own CA
-            trusted = await asyncio.to_thread(Path(daemon.config.tlscacert).read_bytes)
+            trusted = await read_in_thread(Path(daemon.config.tlscacert).read_bytes)
         access, root, issued = await manager.api.accesses.add(asked)
         await daemon.access.wait_open()
         answer = {

@@ -1,12 +1,12 @@
 """Routes for backups: the state of the cluster as one encrypted file."""
 
-import asyncio
 import random
 import tempfile
 from typing import TYPE_CHECKING, BinaryIO
 
 from aiohttp import web
 
+from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.errors import Conflict, Unavailable
 from node.api.cluster.on_leader import catch_up, check_has_data, mark_stale, require_manager
 from node.api.cluster.services import leading_manager
@@ -75,7 +75,7 @@ class BackupRoutes:
         if not is_current:
             mark_stale(sink.response, manager)
         async with sink:
-            while piece := await asyncio.to_thread(next, pieces, b""):
+            while piece := await run_in_thread_shielded(next, pieces, b""):
                 await sink.write(piece)
         return sink.response
 
@@ -111,9 +111,9 @@ class BackupRoutes:
         key = request.headers.get(KEY_HEADER, "")
         with tempfile.TemporaryFile(dir=self._daemon.config.state_dir) as file:
             async for chunk in request.content.iter_chunked(_CHUNK):
-                await asyncio.to_thread(_append, file, chunk)
+                await run_in_thread_shielded(_append, file, chunk)
             file.seek(0)
-            backup = await asyncio.to_thread(read_backup, file, "the backup", key)
+            backup = await read_in_thread(read_backup, file, "the backup", key)
         from node.membership.recover_cluster import restore_cluster, restore_plan
 
         swarm = self._daemon.load_swarm()

@@ -15,6 +15,7 @@ import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
+from common.asyncio_tasks import read_in_thread
 from common.errors import Conflict, Invalid, Unavailable
 from node.api.server import params
 from node.api.server.backend import Backend
@@ -94,7 +95,7 @@ class BuildKit:
         return await (await self._load_service()).sessions.get(session)
 
     async def _load_service(self) -> "Service":
-        module = await asyncio.to_thread(importlib.import_module, "node.buildkit.controller")
+        module = await read_in_thread(importlib.import_module, "node.buildkit.controller")
         if self._service is None:
             self._service = module.Service(self._daemon.builds, self._daemon.clock)
         return self._service

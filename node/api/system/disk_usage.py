@@ -1,6 +1,5 @@
 """Route of /system/df: the disk space that this node's objects take."""
 
-import asyncio
 import contextlib
 import datetime as dt
 from collections.abc import Iterable
@@ -9,6 +8,7 @@ from typing import Any
 
 from aiohttp import web
 
+from common.asyncio_tasks import read_in_thread
 from common.disk import consumers
 from common.disk.consumers import Consumer
 from common.errors import Invalid, NotFound
@@ -53,7 +53,7 @@ class UsageRoutes:
             usage, items = await self._of(kind)
             found += _consumers(kind, usage, items)
             if kind == "container":
-                logs = await asyncio.to_thread(_logs, self._daemon.config.state_dir, items)
+                logs = await read_in_thread(_logs, self._daemon.config.state_dir, items)
                 shown["LogUsage"] = _log_usage(items, logs, params.strict_flag(request, "verbose"))
                 found += logs
             sums, listed = _KINDS[kind]

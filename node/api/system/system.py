@@ -1,6 +1,5 @@
 """Routes about the daemon itself: /_ping, /version, /info and /events."""
 
-import asyncio
 import contextlib
 import os
 import platform
@@ -13,6 +12,7 @@ from typing import Any
 from aiohttp import web
 
 from common import generic_resources
+from common.asyncio_tasks import read_in_thread
 from common.config import DaemonConfig
 from common.model.caller import restricted_caller
 from common.model.container import LOG_DRIVERS
@@ -94,12 +94,12 @@ class SystemRoutes:
 
     async def info(self, request: web.Request) -> web.StreamResponse:
         daemon = self._daemon
-        damaged = await asyncio.to_thread(damaged_files.warnings, daemon.config.state_dir)
+        damaged = await read_in_thread(damaged_files.warnings, daemon.config.state_dir)
         limits, missing = kernel_limits.info(await daemon.engine.limits.supported())
         shown: dict[str, Any] = {
             **_fixed(),
             **_settings(daemon.config),
-            **await asyncio.to_thread(_machine),
+            **await read_in_thread(_machine),
             **self._container_counts(),
             **limits,
             **proxy_config(daemon.images.proxies),

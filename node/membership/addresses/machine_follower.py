@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace
 
+from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.backoff import Backoff
 from common.config import DaemonConfig
 from common.disk import files
@@ -95,11 +96,11 @@ class MachineFollower:
         """Update the node's addresses. Without a suitable one, it keeps the old. Raises IsCopy."""
         before, waits = self._state(), []
         try:
-            interfaces = await asyncio.to_thread(machine_interfaces)
+            interfaces = await read_in_thread(machine_interfaces)
             await self._look_for_original(before, interfaces)
             if self._has_replaced_original():
                 self._use(before := replace(before, hardware=hardware_of(interfaces)))
-            found = await asyncio.to_thread(
+            found = await read_in_thread(
                 moved, before, self._config, interfaces, lambda: _source(before, interfaces)
             )
             if found != before:
@@ -148,7 +149,7 @@ class MachineFollower:
         server, reason = self._server, ""
         if server is not None and not server.is_closed:
             try:
-                if server.address != await asyncio.to_thread(self._wanted):
+                if server.address != await read_in_thread(self._wanted):
                     await server.stop_accepting()
                     server.accept(await bind_in_thread(self.bind))
             except Invalid as error:
@@ -162,7 +163,7 @@ class MachineFollower:
     async def check_mark(self) -> None:
         """Raise IsCopy if an earlier daemon has found out that this machine is a copy."""
         with contextlib.suppress(OSError):
-            self.original = (await asyncio.to_thread(self._mark.read_text, errors="replace"))[:80]
+            self.original = (await read_in_thread(self._mark.read_text, errors="replace"))[:80]
         if self.original:
             raise IsCopy
 
@@ -181,7 +182,7 @@ class MachineFollower:
             if await self._copies.is_original_at(address, self._trust.client_context):
                 self.original = address
                 with contextlib.suppress(OSError):  # the next daemon asks again
-                    await asyncio.to_thread(files.replace, self._mark, address.encode())
+                    await run_in_thread_shielded(files.replace, self._mark, address.encode())
                 raise IsCopy
 
     def _has_replaced_original(self) -> bool:

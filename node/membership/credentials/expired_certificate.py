@@ -5,9 +5,9 @@ itself. Otherwise, a cluster could never start again after it was off for longer
 of its certificates.
 """
 
-import asyncio
 import logging
 
+from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.clock import Clock
 from common.crypto.csr import new_csr
 from common.crypto.tls import MANAGER, Credentials, Expired, Identity, inspect
@@ -50,8 +50,8 @@ async def create_credentials(
     signer = ca.certificate.encode(), ca.key.encode()
     certificate = await run_in_process(certificates.sign, *signer, request, identity, clock.now())
     made = Credentials(root=ca.trusted.encode(), certificate=certificate, key=key)
-    await asyncio.to_thread(inspect, made)  # with a wrong clock, not even the root is valid
-    await asyncio.to_thread(files.save_credentials, made, sealed=True)
+    await read_in_thread(inspect, made)  # with a wrong clock, not even the root is valid
+    await run_in_thread_shielded(files.save_credentials, made, sealed=True)
     log.warning("created a new certificate for this manager, because the old one was not usable")
     return made
 

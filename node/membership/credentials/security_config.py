@@ -15,7 +15,7 @@ from typing import TypeVar
 
 import msgspec
 
-from common.asyncio_tasks import run_in_thread_shielded
+from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.clock import Clock
 from common.crypto import tls
 from common.crypto.csr import new_csr
@@ -259,7 +259,7 @@ class SecurityConfig:
 
     async def seal(self) -> None:
         """Encrypt the key of a manager's certificate on disk if it is stored as plain text."""
-        if self.role == tls.MANAGER and not await asyncio.to_thread(lambda: self._files.are_sealed):
+        if self.role == tls.MANAGER and not await read_in_thread(lambda: self._files.are_sealed):
             await self._save(self._credentials, self.certificate)
 
     async def _save(self, credentials: Credentials, certificate: Certificate) -> None:

@@ -18,7 +18,7 @@ from functools import partial
 import msgspec
 from aiohttp import web
 
-from common.asyncio_tasks import cancel_and_wait
+from common.asyncio_tasks import cancel_and_wait, read_in_thread
 from common.backoff import Backoff
 from common.clock import Clock
 from common.docker.image_reference import Reference, is_shared, parse
@@ -130,7 +130,7 @@ class ImageHolder:
         """
         if not _is_reachable(manager, leaving) or not _remaining(manager, leaving):
             return
-        names = await asyncio.to_thread(NeededImages().of, manager.store.view(), with_tasks=True)
+        names = await read_in_thread(NeededImages().of, manager.store.view(), with_tasks=True)
         image, reasons = "", dict[str, str]()
         try:
             async with asyncio.timeout(HAND_OVER_S):
@@ -265,11 +265,11 @@ class ImageHolder:
         self, manager: Manager, needed: NeededImages, checked: dict[str, float]
     ) -> None:
         """`checked` says when this manager last found each image complete, or lost."""
-        may_remove = await asyncio.to_thread(self._images.shared.has_copies)
+        may_remove = await read_in_thread(self._images.shared.has_copies)
         if may_remove:
             async with asyncio.timeout(rpc.CALL_S):
                 await manager.catch_up()  # an outdated store would not name the newest images
-        names = await asyncio.to_thread(needed.of, manager.store.view(), with_tasks=may_remove)
+        names = await read_in_thread(needed.of, manager.store.view(), with_tasks=may_remove)
         for digest, at in list(checked.items()):
             if digest not in names or not 0 <= self._now() - at < CHECK_S:
                 del checked[digest]

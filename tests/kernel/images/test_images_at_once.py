@@ -59,7 +59,7 @@ async def test_an_image_can_be_loaded_while_it_is_being_removed(
     monkeypatch.setattr(files, "sync_directory", disk.sync)
     loop = asyncio.get_running_loop()
     removing = loop.create_task(images.remove("a:1", force=False, in_use=lambda _: []))
-    await asyncio.to_thread(disk.begun.wait, 10)
+    await asyncio.to_thread(disk.begun.wait, 10)  # noqa: TID251
     # otherwise, a container could be created from an image that is being removed
     with pytest.raises(NotFound):
         images.get("a:1")
@@ -82,7 +82,7 @@ async def test_no_image_is_lost_if_a_client_disconnects_during_a_load(
     monkeypatch.setattr(files, "sync_directory", disk.sync)
     loop = asyncio.get_running_loop()
     first = loop.create_task(load(images, tmp_path, "a:1"))
-    await asyncio.to_thread(disk.begun.wait, 10)
+    await asyncio.to_thread(disk.begun.wait, 10)  # noqa: TID251
     first.cancel()
     second = loop.create_task(load(images, tmp_path, "b:1"))
     await waited_for(images)

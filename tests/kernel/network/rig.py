@@ -193,7 +193,7 @@ class Lab:
         for descriptor in self._descriptors:
             os.close(descriptor)
         for name in self.namespaces:
-            await asyncio.to_thread(sh, "ip", "netns", "del", name)
+            await asyncio.to_thread(sh, "ip", "netns", "del", name)  # noqa: TID251
         assert differences == []
 
     async def differences(self) -> list[str]:

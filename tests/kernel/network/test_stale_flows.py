@@ -68,7 +68,7 @@ async def test_nothing_waits_for_a_search_and_the_next_one_serves_all(
         removes = (key(replica.endpoint), key(replica.backend))
         puts = (endpoint(f"new{number}", f"10.0.1.{number}", "n1"),)
         await networks.apply(NetworkChange(puts=puts, removes=removes))
-        assert await asyncio.to_thread(began.wait, DEADLINE_S)
+        assert await asyncio.to_thread(began.wait, DEADLINE_S)  # noqa: TID251
         await networks.close_sandbox(replica.sandbox.id)
         await networks.open_sandbox(spec(f"new{number}", f"10.0.1.{number}"))
     assert searched == [None]

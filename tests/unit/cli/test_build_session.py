@@ -88,7 +88,7 @@ async def test_the_daemon_reads_build_secrets_and_uses_the_ssh_agent(
     client, large = Client(host), bytes(400_000)
     given = {"a": b"1", "large": large}, {"default": ssh_agent}
     opened = build_session.opened(client, *given)
-    session = await sessions.get(await asyncio.to_thread(opened.__enter__))
+    session = await sessions.get(await asyncio.to_thread(opened.__enter__))  # noqa: TID251
     try:
         assert [await session.secret(id) for id in ("a", "large", "none")] == [b"1", large, None]
         assert [await session.has_agent(id) for id in ("default", "other")] == [True, False]
@@ -102,4 +102,4 @@ async def test_the_daemon_reads_build_secrets_and_uses_the_ssh_agent(
             writer.close()
         outer.close()
     finally:
-        await asyncio.to_thread(opened.__exit__, None, None, None)
+        await asyncio.to_thread(opened.__exit__, None, None, None)  # noqa: TID251

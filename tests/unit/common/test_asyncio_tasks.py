@@ -89,7 +89,7 @@ async def test_a_thread_ends_before_its_cancelled_caller() -> None:
         seen.append("done")
 
     task = asyncio.get_running_loop().create_task(run_in_thread_shielded(work))
-    await asyncio.to_thread(begun.wait, 10)
+    await asyncio.to_thread(begun.wait, 10)  # noqa: TID251
     for _ in range(2):
         task.cancel()
         await asyncio.sleep(0)

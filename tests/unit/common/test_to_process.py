@@ -99,6 +99,6 @@ async def test_a_long_call_does_not_block_the_thread_pool(tmp_path: Path) -> Non
     told = tmp_path / "pid"
     async with asyncio.timeout(60), asyncio.TaskGroup() as group:
         dozing = group.create_task(run_in_process(doze, str(told)))
-        while not await asyncio.to_thread(told.exists):  # noqa: ASYNC110
+        while not await asyncio.to_thread(told.exists):  # noqa: ASYNC110, TID251
             await asyncio.sleep(0.01)
         dozing.cancel()

@@ -91,7 +91,7 @@ async def test_large_requests_and_half_closed_streams_work_over_tls(
 ) -> None:
     context = client_context(*files(authority.issue(tmp_path / "me", "me")))
     client = Client(f"tcp://127.0.0.1:{port}", tls=context)
-    found = await asyncio.to_thread(client.post, "/info", "y" * 3_000_000)
+    found = await asyncio.to_thread(client.post, "/info", "y" * 3_000_000)  # noqa: TID251
     assert (found["size"], len(found["text"])) == (3_000_002, 300_000)
 
     def attach() -> bytes:
@@ -103,7 +103,7 @@ async def test_large_requests_and_half_closed_streams_work_over_tls(
                 data += piece
         return data
 
-    assert await asyncio.to_thread(attach) == b"z" * 1_000_000
+    assert await asyncio.to_thread(attach) == b"z" * 1_000_000  # noqa: TID251
 
 
 async def test_silent_strangers_are_capped_and_leave_room_for_clients(
@@ -112,14 +112,14 @@ async def test_silent_strangers_are_capped_and_leave_room_for_clients(
     monkeypatch.setattr(tls_transport, "HANDSHAKE_S", 1000)
     context = client_context(*files(authority.issue(tmp_path / "me", "me")))
     client = Client(f"tcp://127.0.0.1:{port}", tls=context)
-    raw, _ = await asyncio.to_thread(client.hijack, "/attach", None)
+    raw, _ = await asyncio.to_thread(client.hijack, "/attach", None)  # noqa: TID251
     with raw:
         flood = [await asyncio.open_connection("127.0.0.1", port) for _ in range(CAP + 1)]
         assert await flood[0][0].read() == b""
-        assert (await asyncio.to_thread(client.post, "/info", ""))["size"] == 2
+        assert (await asyncio.to_thread(client.post, "/info", ""))["size"] == 2  # noqa: TID251
         raw.sendall(b"still open")
         raw.shutdown(socket.SHUT_WR)
-        assert await asyncio.to_thread(raw.recv, 100) == b"still open"
+        assert await asyncio.to_thread(raw.recv, 100) == b"still open"  # noqa: TID251
     for _, writer in flood:
         writer.close()
         await writer.wait_closed()
@@ -134,12 +134,12 @@ async def test_clients_without_a_trusted_certificate_are_refused(
     address = f"tcp://127.0.0.1:{port}"
     foreign = client_context(files(own)[0], *files(theirs)[1:])
     with pytest.raises(CliError, match="refused this client's certificate"):
-        await asyncio.to_thread(Client(address, tls=foreign).get, "/info")
+        await asyncio.to_thread(Client(address, tls=foreign).get, "/info")  # noqa: TID251
     wrong = client_context(*files(theirs))
     with pytest.raises(CliError, match=r"cannot talk to .* not trusted: self-signed"):
-        await asyncio.to_thread(Client(address, tls=wrong).get, "/info")
+        await asyncio.to_thread(Client(address, tls=wrong).get, "/info")  # noqa: TID251
     with pytest.raises(CliError, match="use --tlsverify"):
-        await asyncio.to_thread(Client(address).get, "/info")
+        await asyncio.to_thread(Client(address).get, "/info")  # noqa: TID251
     nobody = public_client_context(files(own)[0])
     reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=nobody)
     writer.write(b"GET /info HTTP/1.0\r\n\r\n")
@@ -147,7 +147,7 @@ async def test_clients_without_a_trusted_certificate_are_refused(
         await reader.read()
     writer.close()
     good = client_context(*files(own))
-    assert (await asyncio.to_thread(Client(address, tls=good).get, "/info"))["size"] == 0
+    assert (await asyncio.to_thread(Client(address, tls=good).get, "/info"))["size"] == 0  # noqa: TID251
 
 
 async def test_a_client_without_a_tls_handshake_is_disconnected(

@@ -22,7 +22,7 @@ async def test_a_port_is_free_again_if_its_listener_was_cancelled() -> None:
         return opened[0]
 
     binding = asyncio.get_running_loop().create_task(bind_in_thread(bind))
-    await asyncio.to_thread(began.wait, 10)
+    await asyncio.to_thread(began.wait, 10)  # noqa: TID251
     binding.cancel()
     await asyncio.sleep(0)
     go_on.set()

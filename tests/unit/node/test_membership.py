@@ -271,7 +271,7 @@ async def test_no_write_of_the_identity_outlives_the_membership() -> None:
     began, may_end = threading.Event(), threading.Event()
     files = Mock(save_state=lambda _: (began.set(), may_end.wait()))
     saving = asyncio.get_running_loop().create_task(StoredIdentity(STATE, files).save(STATE))
-    await asyncio.to_thread(began.wait)
+    await asyncio.to_thread(began.wait)  # noqa: TID251
     saving.cancel()
     ended, _ = await asyncio.wait([saving], timeout=0.05)
     may_end.set()

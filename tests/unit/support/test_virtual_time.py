@@ -28,9 +28,9 @@ async def test_timers_run_in_the_order_of_their_times() -> None:
 
 
 async def test_to_thread_runs_inline_and_passes_on_errors() -> None:
-    assert await asyncio.to_thread(sum, [1, 2]) == 3
+    assert await asyncio.to_thread(sum, [1, 2]) == 3  # noqa: TID251
     with pytest.raises(ZeroDivisionError):
-        await asyncio.to_thread(divmod, 1, 0)
+        await asyncio.to_thread(divmod, 1, 0)  # noqa: TID251
 
 
 def test_waiting_forever_is_reported_as_a_deadlock() -> None:

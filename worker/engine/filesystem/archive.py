@@ -9,6 +9,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from pathlib import Path, PurePosixPath
 from typing import IO, NamedTuple
 
+from common.asyncio_tasks import read_in_thread
 from common.disk.disk_usage import disk_usage
 from common.errors import Conflict, Invalid, NotFound, ShoalError
 from common.waiting import at_most
@@ -260,7 +261,7 @@ class Files:
     async def size(self, ref: str) -> int:
         """Return the total size of the files that the container wrote, in bytes."""
         upper = self._disk.directory(self._find(ref).id) / "upper"
-        return await asyncio.to_thread(disk_usage, upper)
+        return await read_in_thread(disk_usage, upper)
 
     def _lower(self, container: Container) -> tuple[Path, ...]:
         """Return the layers of the container's image, topmost first.

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import msgspec
 
-from common.asyncio_tasks import run_in_thread_shielded
+from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.clock import Clock
 from common.waiting import wait_set
 from worker.engine.logs.reader import Reader
@@ -204,12 +204,12 @@ class Logs:
                 flush = not (query.follow and container.live)
                 now_ns = int(self._clock.now().timestamp() * 1e9)
                 asked_ns = now_ns - query.late_ns if query.late_ns and query.follow else _NEVER
-                if last := await asyncio.to_thread(_last, reader, lines, query, flush, asked_ns):
+                if last := await read_in_thread(_last, reader, lines, query, flush, asked_ns):
                     yield last
                 if not query.follow:
                     return  # without the lines that were written meanwhile
             elif since_ns := query.after[0] if query.after else query.since_ns:
-                await asyncio.to_thread(_skip_older, reader, lines, since_ns)
+                await read_in_thread(_skip_older, reader, lines, since_ns)
             wanted = _Wanted(query)
             while True:
                 grown.clear()
@@ -219,7 +219,7 @@ class Logs:
                 elif query.follow and container.exits > exits:
                     live, query = False, _until_start(query, container)
                 lost = reader.lost
-                frames = await asyncio.to_thread(reader.batch)
+                frames = await read_in_thread(reader.batch)
                 if reader.lost > lost:
                     lines.skip_gap()
                 before = [frame for frame in frames if not query.over(frame.time_ns)]

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import aiohttp
 
+from common.asyncio_tasks import read_in_thread
 from common.docker.image_reference import Reference
 from common.errors import Forbidden, ShoalError, Unauthorized, Unavailable, describe
 from worker.images.registry.blob_writer import progress
@@ -83,7 +84,7 @@ class Upload:
         async def body() -> AsyncIterator[bytes]:
             sent = 0
             with path.open("rb") as file:
-                while chunk := await asyncio.to_thread(file.read, _CHUNK):
+                while chunk := await read_in_thread(file.read, _CHUNK):
                     yield chunk
                     sent += len(chunk)
                     report(progress("Pushing", sent, descriptor.size))

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from common.asyncio_tasks import gather_or_cancel, run_in_thread_shielded
+from common.asyncio_tasks import gather_or_cancel, read_in_thread, run_in_thread_shielded
 from common.docker.image_reference import Reference
 from common.errors import Invalid, Unavailable
 from worker.images.registry.layer_fetcher import Peers
@@ -78,17 +78,17 @@ class Puller:
         config = manifests.parse_config(raw, len(manifest.layers), reference.familiar)
         pairs = list(zip(manifest.layers, config.rootfs.diff_ids, strict=True))
         try:
-            await asyncio.to_thread(self._check_room, manifest.layers)
+            await read_in_thread(self._check_room, manifest.layers)
             await gather_or_cancel(
                 self._layer(repository, peers, *pair, report) for pair in _unique(pairs)
             )
         except DiskFull:
             self._delete_partial_layers(manifest.layers)
             raise
-        came = [await asyncio.to_thread(self._store.put_blob, data) for data in told.documents]
-        await asyncio.to_thread(self._store.put_blob, raw)
+        came = [await run_in_thread_shielded(self._store.put_blob, data) for data in told.documents]
+        await run_in_thread_shielded(self._store.put_blob, raw)
         new = manifest.config.digest not in self._store.index.images
-        record = await asyncio.to_thread(self._record, manifest, came, pairs)
+        record = await read_in_thread(self._record, manifest, came, pairs)
         return Pulled(record=record, digest=told.digest, new=new)
 
     async def close(self) -> None:
@@ -102,7 +102,7 @@ class Puller:
         if isinstance(found, Index):
             chosen = manifests.choose(found, wanted, reference.familiar).digest
             is_known = self._is_known(reference, digest)
-            data = await asyncio.to_thread(self._stored_manifest, chosen) if is_known else b""
+            data = await read_in_thread(self._stored_manifest, chosen) if is_known else b""
             if not data:
                 _, data = await repository.manifest(chosen)
             documents, found = [data, *documents], manifests.parse(data, reference.familiar)
@@ -120,7 +120,7 @@ class Puller:
         if any(name.startswith(known) for name in self._store.index.digests):
             digest = await repository.digest(reference.target)
             is_known = self._is_known(reference, digest)
-            if is_known and (data := await asyncio.to_thread(self._stored_manifest, digest)):
+            if is_known and (data := await read_in_thread(self._stored_manifest, digest)):
                 return digest, data
         return await repository.manifest(reference.target)
 
@@ -164,7 +164,7 @@ class Puller:
     async def _config(self, repository: ImageSource, manifest: Manifest, is_known: bool) -> bytes:
         if is_known:
             with contextlib.suppress(OSError):
-                return await asyncio.to_thread(self._store.read_blob, manifest.config.digest)
+                return await read_in_thread(self._store.read_blob, manifest.config.digest)
         return await repository.small_blob(manifest.config)
 
     async def _layer(
@@ -195,7 +195,7 @@ class Puller:
         except DiskFull:
             raise
         except (Invalid, Unavailable):
-            if not await asyncio.to_thread(self._is_damaged, descriptor.digest):
+            if not await run_in_thread_shielded(self._is_damaged, descriptor.digest):
                 raise
             await self._flights.run(descriptor.digest, download, tell)
             await self._layers.ensure(blob, diff_id, tell)

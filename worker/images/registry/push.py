@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from common.asyncio_tasks import gather_or_cancel
+from common.asyncio_tasks import gather_or_cancel, read_in_thread, run_in_thread_shielded
 from common.docker.image_reference import Reference, parse
 from common.errors import Invalid
 from worker.images.registry.blob_upload import Upload
@@ -39,7 +39,7 @@ class Pusher:
         Layers stay uncompressed if the image was pulled or pushed with a manifest that lists them
         uncompressed. Call it within `Store.busy`.
         """
-        if await asyncio.to_thread(self._manifest, record) is not None:
+        if await read_in_thread(self._manifest, record) is not None:
             return record
         layers = [await self._packed(layer, report) for layer in record.layers]
         return msgspec.structs.replace(record, layers=tuple(layers))
@@ -52,7 +52,7 @@ class Pusher:
         Returns the digest of the index. If the image has no index, or if some images of the index
         are missing here, pushes nothing and returns "".
         """
-        found = await asyncio.to_thread(members, self._store, record)
+        found = await read_in_thread(members, self._store, record)
         if found is None:
             return ""
         data, images = found
@@ -83,7 +83,7 @@ class Pusher:
         Call this method within `Store.busy`. Raises FileNotFoundError if a blob is missing or
         corrupt.
         """
-        data = await asyncio.to_thread(self._wanted_manifest, record, target)
+        data = await read_in_thread(self._wanted_manifest, record, target)
         manifest = manifests.parse(data, reference.familiar)
         assert isinstance(manifest, Manifest)
         diff_ids = {layer.blob: layer.diff_id for layer in record.layers}
@@ -93,11 +93,11 @@ class Pusher:
         )
         if not await upload.has(manifest.config.digest):
             config = self._store.blob(manifest.config.digest)
-            await asyncio.to_thread(self._store.check, manifest.config.digest)
+            await run_in_thread_shielded(self._store.check, manifest.config.digest)
             await upload.blob(manifest.config, config, "", lambda _: None)
         kind = manifest.media_type or manifests.OCI_MANIFEST
         await upload.manifest(data, kind, target or reference.tag)
-        digest = await asyncio.to_thread(self._store.put_blob, data)
+        digest = await run_in_thread_shielded(self._store.put_blob, data)
         if target:
             return record, digest
         size = len(data)
@@ -144,7 +144,7 @@ class Pusher:
                 return
             source = repository_with(self._store.index, reference, descriptor.digest)
             path = self._store.blob(descriptor.digest)
-            await asyncio.to_thread(self._store.check, descriptor.digest)
+            await run_in_thread_shielded(self._store.check, descriptor.digest)
             sent = await upload.blob(descriptor, path, source, tell)
             tell({"status": "Pushed" if sent else f"Mounted from {source}"})
 
@@ -160,7 +160,7 @@ class Pusher:
         async def work(_: Report) -> Layer:
             temporary = self._store.temporary()
             try:
-                return await asyncio.to_thread(self._compress, layer, temporary)
+                return await run_in_thread_shielded(self._compress, layer, temporary)
             finally:
                 temporary.unlink(missing_ok=True)
 

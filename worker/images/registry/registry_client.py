@@ -15,6 +15,7 @@ import msgspec
 from aiohttp.abc import AbstractResolver, ResolveResult
 from yarl import URL
 
+from common.asyncio_tasks import read_in_thread
 from common.config import Proxies
 from common.crypto.tls import public_client_context
 from common.docker import go_json_reader
@@ -333,7 +334,7 @@ class Connection:
         if not other or self._settings is None or target.scheme != "https":
             return self._host.tls
         if other not in self._others_tls:
-            own = (await asyncio.to_thread(self._settings, other)).tls
+            own = (await read_in_thread(self._settings, other)).tls
             # That the server is insecure counts less than an authority of the registry.
             is_own = isinstance(own, ssl.SSLContext) or self._host.tls is True
             self._others_tls[other] = own if is_own else self._host.tls

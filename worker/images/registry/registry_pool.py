@@ -1,8 +1,8 @@
 """Opens connections to registries, with the operator's settings for each."""
 
-import asyncio
 from collections.abc import Sequence
 
+from common.asyncio_tasks import read_in_thread
 from common.config import DaemonConfig
 from common.docker.image_reference import SHARED_HOST, Reference, registry_of
 from common.errors import Invalid, Unauthorized
@@ -28,7 +28,7 @@ class Registries:
     async def repository(self, reference: Reference, auth: RegistryAuth | None) -> Repository:
         """Return a repository for pulls, with its mirrors. Mirrors get no credentials."""
         scopes = (f"repository:{reference.path}:pull",)
-        mirrors = await asyncio.to_thread(self._hosts.mirrors, reference.host)
+        mirrors = await read_in_thread(self._hosts.mirrors, reference.host)
         sources = [
             Connection(self._web, mirror, scopes, None, self._hosts.host) for mirror in mirrors
         ]
@@ -81,5 +81,5 @@ class Registries:
             raise Invalid(
                 f"{host} is not a registry; use the whole name that `shoal image share` prints"
             )
-        found = await asyncio.to_thread(self._hosts.host, host)
+        found = await read_in_thread(self._hosts.host, host)
         return Connection(self._web, found, scopes, auth, self._hosts.host)

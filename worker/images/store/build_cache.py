@@ -15,7 +15,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from common.asyncio_tasks import run_in_thread_shielded
+from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.disk import files, stored
 from worker.images.store.index import Layer, Record
 
@@ -156,7 +156,7 @@ class BuildCache:
         known = self._steps.get(key)
         if known is None:
             return None
-        step = known if known.config else await asyncio.to_thread(self._read_again, known)
+        step = known if known.config else await read_in_thread(self._read_again, known)
         if step is None:
             return None
         again = replace(step, used=now, uses=known.uses + 1)

@@ -1,12 +1,11 @@
 """Adds the files of new images and build steps to the store."""
 
-import asyncio
 import contextlib
 import shutil
 from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
 
-from common.asyncio_tasks import run_in_thread_shielded
+from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from worker.images.store import archives, manifest
 from worker.images.store.content_store import Store, digest_of, full_disk
 from worker.images.store.index import Layer, Record
@@ -42,7 +41,7 @@ class ImageIngest:
         """
         # `collect` runs on the event loop, so nobody can begin to use a file while it is removed.
         self._store.collect()
-        await asyncio.to_thread(self._store.empty_trash)
+        await run_in_thread_shielded(self._store.empty_trash)
 
     @contextlib.contextmanager
     def temporary(self, count: int) -> Iterator[tuple[Path, ...]]:
@@ -83,8 +82,8 @@ class ImageIngest:
 
         The unpacked files are in `directory`/fs, and have `size` bytes in total.
         """
-        digest = await asyncio.to_thread(digest_of, packed)
-        length = (await asyncio.to_thread(packed.stat)).st_size
+        digest = await read_in_thread(digest_of, packed)
+        length = (await read_in_thread(packed.stat)).st_size
 
         def move_to_store() -> None:
             self._store.adopt(packed, digest)
@@ -100,14 +99,14 @@ class ImageIngest:
         Raises Unavailable. Raises Invalid if the layer is corrupt, or if its diff id is not the
         given one.
         """
-        kind = await asyncio.to_thread(manifest.layer_media_type, path)
+        kind = await read_in_thread(manifest.layer_media_type, path)
         if not kind:  # the file has a compression that layers must not have
             with self.temporary(1) as (plain,):
                 with full_disk(self._store.directory):
                     await run_in_thread_shielded(archives.expand, path, plain)
                 return await self.add_layer(plain, diff_id)
-        digest = await asyncio.to_thread(digest_of, path)
-        size = (await asyncio.to_thread(path.stat)).st_size
+        digest = await read_in_thread(digest_of, path)
+        size = (await read_in_thread(path.stat)).st_size
         await run_in_thread_shielded(self._store.adopt, path, digest)
         blob = self._store.blob(digest)
         if not diff_id and kind == manifest.OCI_LAYER:
@@ -120,6 +119,6 @@ class ImageIngest:
 
     async def add_config(self, raw: bytes, layers: Sequence[Layer]) -> Record:
         """Store an image's configuration `raw` as a blob, and return the image's record."""
-        image_id = await asyncio.to_thread(self._store.put_blob, raw)
+        image_id = await run_in_thread_shielded(self._store.put_blob, raw)
         sizes = [self._store.layer_size(layer.diff_id) for layer in layers]
         return Record(id=image_id, layers=tuple(layers), size=sum(sizes))

@@ -6,7 +6,7 @@ import shutil
 import sys
 from pathlib import Path
 
-from common.asyncio_tasks import run_in_thread_shielded
+from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.errors import Invalid, Unavailable
 from worker.images.store.content_store import Store, full_disk
 from worker.images.store.singleflight import Report, SingleFlight
@@ -78,7 +78,7 @@ class Layers:
         await self._flights.close()
 
     async def _run(self, blob: Path, files: Path) -> Unpacked:
-        size = (await asyncio.to_thread(blob.stat)).st_size
+        size = (await read_in_thread(blob.stat)).st_size
         limit = most_bytes(size)
         if size <= _THREAD_LIMIT:
             try:

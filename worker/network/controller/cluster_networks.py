@@ -1,11 +1,11 @@
 """Makes the kernel follow the cluster's endpoint table, and repairs it after an error."""
 
-import asyncio
 import errno
 import logging
 
 from msgspec.structs import replace
 
+from common.asyncio_tasks import run_in_thread_shielded
 from common.errors import Unavailable
 from common.host import port_holder
 from common.protocol.endpoint_table import NetworkChange
@@ -96,8 +96,8 @@ class ClusterNetworks:
         self._counts.repairs += repair
         try:
             if is_new and member is None:
-                await asyncio.to_thread(self._journal.remove, "state", "member")
-                await asyncio.to_thread(self._journal.remove, "state", "table")
+                await run_in_thread_shielded(self._journal.remove, "state", "member")
+                await run_in_thread_shielded(self._journal.remove, "state", "table")
             await self._helper.run(machine.converge, member, repair=repair)
             await self._helper.run(machine.sandboxes.forget_flows, machine.leftovers)
         except OSError as error:
@@ -154,6 +154,6 @@ class ClusterNetworks:
     async def _save(self, name: str, value: Membership | NetworkChange) -> None:
         if self.member is not None:
             try:
-                await asyncio.to_thread(self._journal.put, "state", name, value)
+                await run_in_thread_shielded(self._journal.put, "state", name, value)
             except OSError as error:  # the managers send it again after the next start
                 log.warning("cannot save the data of the cluster's networks: %s", error)

@@ -18,6 +18,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from common.asyncio_tasks import run_in_thread_shielded
 from common.clock import Clock
 from common.config import DaemonConfig
 from common.errors import NotFound, ShoalError, Unavailable
@@ -238,7 +239,7 @@ class NetworkController:
         await self._sweeper.close()
         await self._paths.close()
         await self._helper.run(self._machine.close)
-        await asyncio.to_thread(self._helper.close)
+        await run_in_thread_shielded(self._helper.close)
 
     # Membership in the cluster
 

@@ -5,6 +5,7 @@ import contextlib
 import logging
 from collections.abc import Callable
 
+from common.asyncio_tasks import run_in_thread_shielded
 from worker.network.netns import NamespaceHelper
 from worker.network.stale_flows import StaleFlows
 
@@ -54,7 +55,7 @@ class FlowSweeper:
         with contextlib.suppress(asyncio.CancelledError):
             await self._task
         await self.sweep()
-        await asyncio.to_thread(self._searcher.close)
+        await run_in_thread_shielded(self._searcher.close)
 
     async def sweep(self, *, urgent_only: bool = False) -> bool:
         """Run the searches that are due. Return whether all succeeded; the others stay due."""

@@ -1,11 +1,11 @@
 """Creates and removes the networks that exist only on this node."""
 
-import asyncio
 import logging
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, TypeVar
 
+from common.asyncio_tasks import run_in_thread_shielded
 from common.clock import Clock
 from common.errors import ShoalError
 from common.model.network import NetworkSpec
@@ -115,6 +115,6 @@ class OwnNetworks:
 
     async def _write(self, write: Callable[[T], None], item: T) -> None:
         try:
-            await asyncio.to_thread(write, item)
+            await run_in_thread_shielded(write, item)
         except OSError as error:
             raise refused(f"write to {self._state_dir}", error) from error

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from common.asyncio_tasks import run_in_thread_shielded
 from common.errors import Forbidden, NotFound, ShoalError
 from worker.network.controller.dataplane import DataPlane
 from worker.network.controller.endpoint_planner import Planner, Settings, check
@@ -203,7 +204,7 @@ class SandboxOperations:
             return
         text = self._planner.resolv_conf(old.spec, self._settings.text)
         if text != old.sandbox.resolv_conf:
-            await asyncio.to_thread(write, old.sandbox.resolv_conf, text)
+            await run_in_thread_shielded(write, old.sandbox.resolv_conf, text)
             await self._store(replace(old, sandbox=replace(old.sandbox, resolv_conf=text)))
 
     async def share(self, sandbox_id: str) -> None:

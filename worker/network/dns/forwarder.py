@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from ipaddress import ip_address
 from pathlib import Path
 
+from common.asyncio_tasks import run_in_thread_shielded
 from worker.network import netns
 from worker.network.dns.upstream import OpenSocket, Upstream
 from worker.network.netns import NamespaceHelper
@@ -73,7 +74,7 @@ class SandboxSockets:
     async def close(self) -> None:
         if self._helper is not None:
             helper, self._helper = self._helper, None
-            await asyncio.to_thread(helper.close)
+            await run_in_thread_shielded(helper.close)
 
 
 def _open(helper: NamespaceHelper, namespace: Path, family: int, kind: int) -> socket.socket:

@@ -69,7 +69,7 @@ class Cluster:
             words[2:2] = ["--detach", "--no-resolve-image"]
         elif words[:2] == ["service", "rollback"]:
             words[2:2] = ["--detach"]
-        invoke = asyncio.to_thread(CliRunner().invoke, shoal, ["-H", self._address, *words])
+        invoke = asyncio.to_thread(CliRunner().invoke, shoal, ["-H", self._address, *words])  # noqa: TID251
         async with asyncio.TaskGroup() as group:
             running = group.create_task(invoke)
             while not running.done():  # some commands wait for the loops

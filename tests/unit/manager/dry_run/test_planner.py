@@ -110,7 +110,7 @@ async def test_the_next_dry_run_begins_after_a_cancelled_one_has_ended() -> None
 
     plans = Planner(memory_store(), LoopClock())
     first = asyncio.ensure_future(plans.plan(change))  # noqa: TID251
-    await asyncio.to_thread(begun.wait)
+    await asyncio.to_thread(begun.wait)  # noqa: TID251
     first.cancel()
     await plans.plan(change)
 

@@ -48,7 +48,7 @@ async def test_cancelled_functions_still_run_before_the_shutdown() -> None:
     second = run(executor, lambda: done.append("second"))
     second.cancel()
     go_on.set()
-    await asyncio.to_thread(executor.shutdown)
+    await asyncio.to_thread(executor.shutdown)  # noqa: TID251
     assert done == ["second"]
     assert await first
     assert second.cancelled()

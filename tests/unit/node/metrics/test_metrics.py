@@ -111,7 +111,7 @@ async def test_the_metrics_address_serves_only_the_metrics(daemon):
 @pytest.mark.skipif(not shutil.which("promtool"), reason="promtool is missing: install prometheus")
 async def test_promtool_finds_no_error_in_the_metrics(daemon):
     text = await Collector(daemon).text()
-    checked = await asyncio.to_thread(
+    checked = await asyncio.to_thread(  # noqa: TID251
         subprocess.run, ["promtool", "check", "metrics"], input=text, capture_output=True
     )
     faults = [

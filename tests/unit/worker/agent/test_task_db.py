@@ -188,7 +188,7 @@ async def test_an_agent_can_stop_while_it_reads_its_database(
 async def test_changes_are_written_at_the_end_even_if_an_earlier_write_was_cancelled(
     tmp_path: Path,
 ) -> None:
-    """A cancelled write never begins if all threads are busy."""
+    """The write has not begun yet, because all threads are busy."""
     path, free = tmp_path / "journal.db", threading.Event()
     database = TaskDatabase(path)
     await database.open()
@@ -198,8 +198,10 @@ async def test_changes_are_written_at_the_end_even_if_an_earlier_write_was_cance
     database.put(build.task(id="one"), RUNNING)
     writing = loop.create_task(database.flush())
     await asyncio.sleep(0)
-    await cancel_and_wait(writing)
+    writing.cancel()
+    await asyncio.sleep(0)
     free.set()
+    await asyncio.wait([writing])
     await database.close()
     entries, _ = await reopen(path)
     assert [entry.task.id for entry in entries] == ["one"]

@@ -61,7 +61,7 @@ async def test_a_process_continues_after_its_client_has_disconnected(
     pipes = Pipes({output: 1}, -1)
     assert (await pipes.read() or (0, b""))[1].strip() == b"begun"
     await pipes.close()
-    assert await asyncio.to_thread(process.wait) == 7
+    assert await asyncio.to_thread(process.wait) == 7  # noqa: TID251
     pipes.ended()
     await asyncio.sleep(0.1)
     assert not is_open(output)
@@ -89,8 +89,8 @@ async def test_a_program_ends_when_its_terminal_is_closed(
 ) -> None:
     process, terminal = job
     name = Path(f"/proc/{process.pid}/comm")
-    await asyncio.to_thread(
+    await asyncio.to_thread(  # noqa: TID251
         wait_until, lambda: name.read_text() == "sleep\n", "the program has started", 10
     )
     await Pipes({terminal: 1}, terminal).hang_up()
-    assert await asyncio.to_thread(process.wait) == -signal.SIGHUP
+    assert await asyncio.to_thread(process.wait) == -signal.SIGHUP  # noqa: TID251

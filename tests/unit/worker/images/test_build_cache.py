@@ -66,7 +66,7 @@ async def test_a_step_can_be_removed_while_a_build_reads_it(
     monkeypatch.setattr(BuildCache, "_read_again", slowly)
     async with asyncio.TaskGroup() as group:
         finding = group.create_task(steps.find("a", now=1e9))
-        assert await asyncio.to_thread(has_read.wait, 60)
+        assert await asyncio.to_thread(has_read.wait, 60)  # noqa: TID251
         await steps.forget(step("a"))
         removed.set()
     assert (found := finding.result()) is not None
@@ -91,7 +91,7 @@ async def test_a_step_that_is_removed_while_it_is_saved_does_not_return_after_a_
     await steps.keep(step("a"))
     async with asyncio.TaskGroup() as group:
         group.create_task(steps.save())
-        assert await asyncio.to_thread(writing.wait, 60)
+        assert await asyncio.to_thread(writing.wait, 60)  # noqa: TID251
         await steps.forget(step("a"))
         removed.set()
     assert file_names(tmp_path) == []

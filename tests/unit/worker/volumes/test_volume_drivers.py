@@ -446,7 +446,7 @@ async def test_an_anonymous_plugin_volume_is_removed_with_its_container(node: No
     node.plugin.silent.add("VolumeDriver.Remove")
     await node.volumes.remove(names[0], force=True)  # the container could not be created
     node.containers["one"] = [names[1]]
-    await asyncio.to_thread(node.volumes.keep, names[1])
+    await asyncio.to_thread(node.volumes.keep, names[1])  # noqa: TID251
     await node.restart()
     node.plugin.silent.clear()
     await node.settled()
