@@ -85,7 +85,11 @@ def test_one_build_creates_images_for_several_platforms(build: Builder, tmp_path
     words = ["--platform", "linux/s390x,linux/amd64,linux/arm64", "-t", "several:1", str(tmp_path)]
     done = CliRunner().invoke(command, words, obj=client)
     assert (done.exit_code, done.return_value or 0) == (0, 0), done.output
-    rows = [row for row in client.get("/images/json") if "several" in str(row["RepoDigests"])]
+    rows = [
+        row
+        for row in client.get("/images/json")
+        if "several" in str((row["RepoTags"], row["RepoDigests"]))
+    ]
     found = {}
     for row in rows:
         archive = client.open("GET", f"/images/{row['Id']}/get").read()

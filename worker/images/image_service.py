@@ -447,7 +447,9 @@ class Images:
             found, _ = await run_in_thread_shielded(several_platforms.join, self._store, packed)
             for number, (record, digest) in enumerate(found):
                 digests = [name.with_digest(digest) for name in named]
-                await self._catalog.add(record, digests if number else [*named, *digests])
+                # With a digest, the tagged image would seem to be in the registry, and tasks would
+                # run whatever the tag means there.
+                await self._catalog.add(record, digests if number else named)
         for name in named:
             self._catalog.publish("tag", found[0][0].id, {"name": name.familiar})
         return found[0][0].id

@@ -1,0 +1,35 @@
+"""Tests images for several platforms on a node that runs only one of them."""
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from common.config import DaemonConfig
+from common.docker.image_reference import parse
+from tests.unit.worker.images.test_shared_images import imported
+from worker.agent.task_images import registry_tag
+from worker.images.image_service import Images
+from worker.images.store.manifest import platform
+
+pytestmark = pytest.mark.real_time
+OWN, OTHER = platform().architecture, "s390x"
+
+
+@pytest.fixture
+async def images(tmp_path: Path) -> AsyncIterator[Images]:
+    made = Images(DaemonConfig(state_dir=tmp_path))
+    await made.open()
+    yield made
+    await made.close()
+
+
+async def built(images: Images) -> set[str]:
+    ids = [await imported(images, f"linux/{name}") for name in (OWN, OTHER)]
+    await images.join(ids, [parse("team/web:1")])
+    return set(ids)
+
+
+async def test_tasks_ask_no_registry_for_a_build_that_was_never_pushed(images: Images) -> None:
+    await built(images)
+    assert registry_tag("team/web:1", images.get("team/web:1")) is None
