@@ -398,7 +398,7 @@ class Images:
     async def forget_shared(
         self, digests: Sequence[str], in_use: Callable[[str], Sequence[str]]
     ) -> None:
-        """Remove the shared names with `digests`, and their images unless these have a tag."""
+        """Remove the shared names with `digests`, and images that have no other name."""
         for key in [*self._store.index.digests]:
             if is_shared(key) and key.partition("@")[2] in digests:
                 with contextlib.suppress(NotFound, Conflict):
@@ -475,7 +475,7 @@ class Images:
         *,
         pulled_only: bool = False,
     ) -> Rows:
-        """Remove a name of an image. If the image then has no tag, remove the image, too.
+        """Remove a name of an image. With its last tag or last name, remove the image, too.
 
         If `ref` is an id, all names of the image are removed. Returns Docker's list of removed
         objects. `in_use` returns the ids of the containers that use an image. `running` returns

@@ -147,8 +147,8 @@ def removed(
 ) -> Removal:
     """Return the result of removing the name by which an image was found.
 
-    If the image was found by its id, all its names are removed. If no tag is left, the image itself
-    is removed, too. But unlike in Docker, the image stays as long as containers use it.
+    If the image was found by its id, all its names are removed. The image itself is removed with
+    its last tag, or its last name. But unlike in Docker, it stays as long as containers use it.
 
     `users`: ids of the containers that use the image. `running`: whether one of them runs. Raises
     Conflict if these containers or the image's other names prevent the removal.
@@ -158,7 +158,7 @@ def removed(
     names = [key for table in (index.tags, index.digests) for key in table if table[key] == image]
     tags = [key for key in names if "@" not in key]
     if found.key:
-        others = [key for key in tags if key != found.key]
+        others = [key for key in (tags if found.key in tags else names) if key != found.key]
         if others:
             digests = _left_over(names, others, found.key) if found.key in tags else []
             return _without(index, image, [found.key, *digests], delete=False)

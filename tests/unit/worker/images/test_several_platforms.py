@@ -33,3 +33,11 @@ async def built(images: Images) -> set[str]:
 async def test_tasks_ask_no_registry_for_a_build_that_was_never_pushed(images: Images) -> None:
     await built(images)
     assert registry_tag("team/web:1", images.get("team/web:1")) is None
+
+
+async def test_a_build_keeps_its_platforms_when_its_shared_name_expires(images: Images) -> None:
+    ids = await built(images)
+    name = await images.name_shared(["team/web:1"], parse("shoal.invalid/web"))
+    await images.forget_shared([name.digest], lambda _: ())
+    assert set(images.records()) == ids
+    assert not images.has_name(name.key)
