@@ -219,6 +219,9 @@ class Images:
             named = [by_digest] if reference.digest else [reference, by_digest]
             if for_build and wanted != manifests.platform():
                 named = []
+            elif wanted != manifests.platform() and self.has_name(by_digest.key):
+                # Tasks find their image by the digest of the index, and could not run this one.
+                named = [named[0], reference.with_digest(pulled.record.manifests[0])]
             users = await self._users(pulled.record.id, by_digest, auth, user)
             before = self._store.index.tags.get(reference.key)
             await self._catalog.add(
