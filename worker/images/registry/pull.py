@@ -179,7 +179,7 @@ class Puller:
             report({**item, "id": descriptor.digest[7:19]})
 
         has_blob = self._store.has_blob(descriptor.digest, descriptor.size)
-        if has_blob and self._store.has_layer(diff_id):
+        if has_blob and self._layers.is_unpacked(descriptor.digest, diff_id):
             tell({"status": "Already exists"})
             return
         tell({"status": "Pulling fs layer"})
@@ -239,4 +239,4 @@ class Puller:
 
 
 def _unique(pairs: list[tuple[Descriptor, str]]) -> list[tuple[Descriptor, str]]:
-    return list({descriptor.digest: (descriptor, diff) for descriptor, diff in pairs}.values())
+    return list({(blob.digest, diff): (blob, diff) for blob, diff in pairs}.values())

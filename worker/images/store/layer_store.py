@@ -4,6 +4,7 @@ import asyncio
 import os
 import shutil
 import sys
+from collections import deque
 from pathlib import Path
 
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
@@ -18,6 +19,7 @@ from worker.images.tar.unpack import TooLarge, Unpacked, unpack
 _THREAD_LIMIT = 4 * 1024 * 1024  # largest packed layer that is unpacked in a thread, in bytes
 # maximum unpacked size in a thread, in bytes; a separate process unpacks larger layers
 _THREAD_MOST = 16 * _THREAD_LIMIT
+_RECENT = 256
 _AT_ONCE = min(4, max(2, os.cpu_count() or 1))
 
 
@@ -28,22 +30,35 @@ class Layers:
         self._store = store
         self._flights: SingleFlight[None] = SingleFlight()
         self._slots = asyncio.Semaphore(_AT_ONCE)
+        # The blob and diff id of recently unpacked layers, which may not be in the index yet.
+        self._recent = deque[tuple[str, str]](maxlen=_RECENT)
+
+    def is_unpacked(self, blob: str, diff_id: str) -> bool:
+        """Whether the layer exists, and the blob with the digest `blob` is known to contain it."""
+        indexed = (one for record in self._store.index.images.values() for one in record.layers)
+        return self._store.has_layer(diff_id) and (
+            blob == diff_id
+            or (blob, diff_id) in self._recent
+            or any(one.blob == blob and one.diff_id == diff_id for one in indexed)
+        )
 
     async def ensure(self, blob: Path, diff_id: str, report: Report) -> None:
-        """Unpack a blob if the layer `diff_id` is missing.
+        """Unpack a blob if the layer `diff_id` is missing, or has come from another blob.
 
         Raises the same errors as `unpack`.
         """
+        digest = f"sha256:{blob.name}"
 
         async def work(tell: Report) -> None:
-            if self._store.has_layer(diff_id):
+            if self.is_unpacked(digest, diff_id):
                 return
             tell({"status": "Extracting"})
             found = await self.unpack(blob, diff_id)
             assert found.diff_id == diff_id
+            self._recent.append((digest, diff_id))
 
-        if not self._store.has_layer(diff_id):
-            await self._flights.run(diff_id, work, report)
+        if not self.is_unpacked(digest, diff_id):
+            await self._flights.run(f"{digest} {diff_id}", work, report)
 
     async def unpack(self, blob: Path, expected: str = "") -> Unpacked:
         """Unpack a blob, and store its files as a layer.

@@ -8,7 +8,9 @@ import pytest
 
 from common.config import DaemonConfig
 from common.docker.image_reference import parse
-from common.errors import NotFound
+from common.errors import Invalid, NotFound
+from tests.support.registry import TestImage, layer
+from tests.unit.worker.images.test_several_platforms import OWN, serve
 from tests.unit.worker.images.test_shared_images import imported
 from worker.images.image_service import Images
 from worker.images.store.manifest import OCI_INDEX, OCI_MANIFEST
@@ -58,4 +60,23 @@ async def test_stored_documents_stand_in_only_for_their_own_repository(
         with pytest.raises(NotFound, match="the registry lacks it"):
             await pull("other.test/app:1", lie)
     assert await pull("good.test/private:1", Repository(b"", name.digest)) == private
+    await images.close()
+
+
+async def test_a_blob_must_contain_its_layer_even_if_the_node_has_that_layer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    images = Images(DaemonConfig(state_dir=tmp_path))
+    await images.open()
+    good, wrong = (TestImage(layer({"f": data}), architecture=OWN) for data in (b"1", b"2"))
+    serve(images, monkeypatch, (good, OWN))
+    await images.pull("good.test/app:1")
+    wrong.manifest = wrong.manifest.replace(wrong.id.encode(), good.id.encode())
+    wrong.blobs[good.id] = good.config
+    serve(images, monkeypatch, (wrong, OWN))
+    async with images.incoming.keeping_files():  # the second pull finds the blob in the store
+        for _ in range(2):
+            with pytest.raises(Invalid, match="damaged or forged"):
+                await images.pull("other.test/app:1")
+    assert [one.blob for one in images.record(good.id).layers] == good.layers
     await images.close()
