@@ -39,7 +39,7 @@ _SAME_METHOD, _REDIRECTS = (307, 308), (301, 302, 303, 307, 308)
 _MAX_TOKEN = 1024 * 1024
 _BUSY = (429, 500, 502, 503, 504)
 _TRIES = 5
-_TRIES_TO_CONNECT = 7  # the pauses add up to 16 seconds, in which a server can restart
+_TRIES_IN_OUTAGE = 7  # the pauses add up to 16 seconds, in which a server can restart
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.25, 10.0
 _LONGEST_WAIT_S = 60.0  # a registry that asks for a longer pause is not tried again
 # Errors of OpenSSL if the server answers in plain HTTP: before OpenSSL 3.2, and since 3.2.
@@ -249,22 +249,25 @@ class Connection:
                     raise
             else:
                 asked = retry_after(response.headers.get("Retry-After", ""), time.time())
-                if response.status not in _BUSY or done >= _TRIES or asked > _LONGEST_WAIT_S:
+                is_last = done >= self._tries(None, wanted)
+                if response.status not in _BUSY or is_last or asked > _LONGEST_WAIT_S:
                     self._has_answered = True
                     return response
                 response.close()
             await asyncio.sleep(max(asked, min(_FIRST_PAUSE_S * 2 ** (done - 1), _LONGEST_PAUSE_S)))
 
     def _tries(self, error: BaseException | None, wanted: "_Wanted") -> int:
-        """Return how often in all to send a request whose connection fails with `error`."""
+        """Return how often in all to send a request that fails with `error`; None: by status."""
         if isinstance(error, aiohttp.ConnectionTimeoutError):
             return 1 if self._host.mirror else 2  # the kernel has already repeated its packets
-        if not isinstance(error, aiohttp.ClientConnectorError):
+        if isinstance(error, TimeoutError):
             return _TRIES
         # An unknown name or a closed port is a mistake at first, but an outage within a download.
         is_outage = self._has_answered and not isinstance(error, aiohttp.ClientSSLError)
         is_download = wanted.method == "GET" and "/blobs/" in wanted.target
-        return _TRIES_TO_CONNECT if is_outage and is_download and not self._host.mirror else 1
+        if is_outage and is_download and not self._host.mirror:
+            return _TRIES_IN_OUTAGE
+        return 1 if isinstance(error, aiohttp.ClientConnectorError) else _TRIES
 
     async def _send(self, wanted: "_Wanted") -> aiohttp.ClientResponse:
         """Send the request with TLS, or without if that is allowed.

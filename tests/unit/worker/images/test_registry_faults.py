@@ -1,0 +1,50 @@
+"""Tests transfers with a registry that fails for a while, or in part."""
+
+import contextlib
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+
+from common.config import Proxies
+from common.docker.image_reference import parse
+from tests.support.registry import digest
+from worker.images.registry import registry_client
+from worker.images.registry.registry_client import Connection, Web
+from worker.images.registry.registry_hosts import Host
+from worker.images.registry.repository import Repository
+from worker.images.store.manifest import Descriptor
+
+pytestmark = pytest.mark.real_time
+NAME, BLOB = parse("registry.test/web:1"), Descriptor(digest=digest(b"blob"), size=4)
+
+
+@pytest.fixture(autouse=True)
+def no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(registry_client, "_FIRST_PAUSE_S", 0)
+
+
+@contextlib.asynccontextmanager
+async def connected(answer) -> AsyncIterator[Connection]:
+    async with RawTestServer(answer) as server:
+        name, sessions = f"127.0.0.1:{server.port}", Web(Proxies())
+        host = Host(name=name, bases=(f"http://{name}",), insecure=True, local=True)
+        try:
+            yield Connection(sessions, host, (), None)
+        finally:
+            await sessions.close()
+
+
+async def test_a_download_outlasts_a_restart_behind_a_proxy(tmp_path: Path) -> None:
+    statuses = [200, *[502] * 6, 200]
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        return web.Response(status=statuses.pop(0), body=b"blob")
+
+    async with connected(answer) as connection:
+        repository = Repository(NAME, [connection])
+        await repository.digest("1")
+        await repository.download(BLOB, tmp_path / "blob", lambda _: None)
+    assert (tmp_path / "blob").read_bytes() == b"blob"
