@@ -96,7 +96,10 @@ class Upload:
         mark = "&" if "?" in place else "?"
         target = f"{place}{mark}digest={descriptor.digest}"
         async with self._connection.request("PUT", target, headers, body) as response:
-            await self._check(response, f"blob {descriptor.digest}", 201)
+            what = f"blob {descriptor.digest}"
+            if response.status in (404, 416):  # this upload is lost or half written: begin another
+                raise Unavailable(str(await self._refusal(response, what)))
+            await self._check(response, what, 201)
 
     async def _check(self, response: aiohttp.ClientResponse, what: str, *good: int) -> None:
         """Raise an error with Docker's text if the status of `response` is not in `good`."""

@@ -11,7 +11,7 @@ from aiohttp.test_utils import RawTestServer
 from common.config import Proxies
 from common.docker.image_reference import parse
 from tests.support.registry import digest
-from worker.images.registry import registry_client
+from worker.images.registry import blob_upload, registry_client
 from worker.images.registry.registry_client import Connection, Web
 from worker.images.registry.registry_hosts import Host
 from worker.images.registry.repository import Repository
@@ -24,6 +24,7 @@ NAME, BLOB = parse("registry.test/web:1"), Descriptor(digest=digest(b"blob"), si
 @pytest.fixture(autouse=True)
 def no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(registry_client, "_FIRST_PAUSE_S", 0)
+    monkeypatch.setattr(blob_upload, "_PAUSE_S", 0)
 
 
 @contextlib.asynccontextmanager
@@ -48,3 +49,23 @@ async def test_a_download_outlasts_a_restart_behind_a_proxy(tmp_path: Path) -> N
         await repository.digest("1")
         await repository.download(BLOB, tmp_path / "blob", lambda _: None)
     assert (tmp_path / "blob").read_bytes() == b"blob"
+
+
+async def upload(answer, directory: Path, source: str = "") -> bool:
+    (path := directory / "blob").write_bytes(b"blob")
+    async with connected(answer) as connection:
+        return await blob_upload.Upload(NAME, connection).blob(BLOB, path, source, lambda _: None)
+
+
+@pytest.mark.parametrize("dropped", [404, 416])
+async def test_an_upload_that_the_registry_has_dropped_begins_again(
+    tmp_path: Path, dropped: int
+) -> None:
+    statuses = {"POST": [202, 202], "PUT": [502, dropped, 201]}
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        await request.read()
+        return web.Response(status=statuses[request.method].pop(0), headers={"Location": "/upload"})
+
+    assert await upload(answer, tmp_path)
+    assert statuses == {"POST": [], "PUT": []}
