@@ -74,10 +74,14 @@ class Upload:
         """Return the URL to which a blob must be sent, or "" if the registry has copied it."""
         mount = f"?mount={digest}&from={source}" if source else ""
         path = f"{self._path}/blobs/uploads/{mount}"
-        async with self._connection.request("POST", path, {"Content-Length": "0"}) as response:
-            if not source or response.status in (201, 202):
-                await self._check(response, f"blob {digest}", 201, 202)
-                return "" if response.status == 201 else self._connection.located(response)
+        try:
+            async with self._connection.request("POST", path, {"Content-Length": "0"}) as response:
+                if not source or response.status in (201, 202):
+                    await self._check(response, f"blob {digest}", 201, 202)
+                    return "" if response.status == 201 else self._connection.located(response)
+        except Unauthorized:
+            if not source:
+                raise
         return await self._begin(digest, "")  # perhaps the user has no access to `source`
 
     async def _send(self, place: str, descriptor: Descriptor, path: Path, report: Report) -> None:

@@ -183,8 +183,8 @@ class Connection:
         if party:
             auth, scopes = RegistryAuth(), tuple(challenge.scope.split()) or self._scopes
         else:
-            self._scopes = tuple(dict.fromkeys((*self._scopes, *challenge.scope.split())))
-            auth, scopes = self._auth, self._scopes
+            auth = self._auth
+            scopes = tuple(dict.fromkeys((*self._scopes, *challenge.scope.split())))
         wanted = _token_request(challenge, scopes, auth)
         realm = urlsplit(challenge.realm)
         self._check_target(realm)
@@ -206,6 +206,7 @@ class Connection:
                 raise refusal_of_other(self.host, party, response.status, "")
             answer = await self._read_token(response)
         if not party:
+            self._scopes = scopes  # only now: a refused scope would spoil all later tokens
             self.identity_token = answer.refresh_token
         return answer.value
 

@@ -69,3 +69,19 @@ async def test_an_upload_that_the_registry_has_dropped_begins_again(
 
     assert await upload(answer, tmp_path)
     assert statuses == {"POST": [], "PUT": []}
+
+
+async def test_a_blob_is_sent_if_the_token_for_its_mount_is_refused(tmp_path: Path) -> None:
+    async def answer(request: web.BaseRequest) -> web.Response:
+        await request.read()
+        if request.path == "/token":
+            is_refused = "other" in request.query_string
+            return web.json_response({"token": "t"}, status=403 if is_refused else 200)
+        if "Authorization" not in request.headers:
+            scope = f"repository:{request.query.get('from', 'web')}:pull"
+            challenge = f'Bearer realm="http://{request.host}/token",scope="{scope}"'
+            return web.Response(status=401, headers={"WWW-Authenticate": challenge})
+        status = 202 if request.method == "POST" else 201
+        return web.Response(status=status, headers={"Location": "/upload"})
+
+    assert await upload(answer, tmp_path, "other")
