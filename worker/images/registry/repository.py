@@ -145,6 +145,8 @@ class Repository:
         digest = f"sha256:{hashlib.sha256(data).hexdigest()}"
         if target.startswith("sha256:") and digest != target:
             raise Invalid(f"registry {source.host} gave {digest} when asked for {target}")
+        if source is not self._sources[-1]:  # while the registry can still answer instead
+            manifests.parse(data, self._reference.familiar)
         return digest, data
 
     async def _tags(self, source: Connection) -> list[str]:

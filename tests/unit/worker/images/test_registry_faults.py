@@ -10,7 +10,7 @@ from aiohttp.test_utils import RawTestServer
 
 from common.config import Proxies
 from common.docker.image_reference import parse
-from tests.support.registry import digest
+from tests.support.registry import TestImage, digest
 from worker.images.registry import blob_upload, registry_client
 from worker.images.registry.registry_client import Connection, Web
 from worker.images.registry.registry_hosts import Host
@@ -85,3 +85,14 @@ async def test_a_blob_is_sent_if_the_token_for_its_mount_is_refused(tmp_path: Pa
         return web.Response(status=status, headers={"Location": "/upload"})
 
     assert await upload(answer, tmp_path, "other")
+
+
+async def test_the_registry_is_asked_if_a_mirror_answers_with_a_web_page() -> None:
+    manifest = TestImage().manifest
+    bodies = [b"<html>", manifest]
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        return web.Response(body=bodies.pop(0))
+
+    async with connected(answer) as mirror, connected(answer) as registry:
+        assert (await Repository(NAME, [mirror, registry]).manifest("1"))[1] == manifest
