@@ -77,6 +77,9 @@ class ImageCleaner:
             chosen, self._missing = [], max(self._missing, missing)
         gone = []
         for image_id in chosen:
+            # Each removal takes time, in which a task or build may have begun.
+            if self._is_building() or image_id not in self._choose(excess):
+                continue
             with contextlib.suppress(NotFound, Conflict):  # the image was removed or used meanwhile
                 await self._images.remove(
                     image_id, force=True, in_use=self._users, pulled_only=self._rules.pulled_only

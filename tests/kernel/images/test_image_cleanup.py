@@ -14,6 +14,7 @@ from lab import images as lab_images
 from lab.images import File
 from tests.support import registry
 from tests.support.registry import Registry, TestImage, layer
+from tests.unit.worker.images.test_shared_images import imported
 from worker.images.cleaner import ImageCleaner
 from worker.images.image_service import Images
 from worker.images.store import manifest as manifests
@@ -195,4 +196,19 @@ async def test_a_pull_that_does_not_fit_makes_the_node_remove_old_images(
     assert len(await node.clean_after(0)) == 1
     await node.images.pull(f"{server.host}/bigger:1")
     assert node.names == {f"{server.host}/bigger:1"}
+    await node.images.close()
+
+
+async def test_an_image_stays_if_a_task_wants_it_during_the_cleanup(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = Node(tmp_path, ImageCleanup(max_unused_h=1, pulled_only=False))
+    await node.images.open()
+    first, second = sorted([await imported(node.images, name) for name in ("amd64", "arm64")])
+
+    async def tidy() -> None:
+        node.images.on_use(second)
+
+    monkeypatch.setattr(node.images.incoming, "tidy", tidy)
+    assert await node.clean_after(2) == [first]
     await node.images.close()
