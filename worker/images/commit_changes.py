@@ -21,20 +21,20 @@ def apply(changes: Iterable[str], before: Config | None = None) -> Config:
     from worker.dockerfile.build_args import pairs
     from worker.dockerfile.image_config import applied
     from worker.dockerfile.instructions import parse
-    from worker.dockerfile.parser import read_one
+    from worker.dockerfile.parser import read
     from worker.dockerfile.stages import Step
 
     config: Config = before or {}
     own_command = False
     for change in changes:
         try:
-            line = read_one(change)
-            if line.name not in _KNOWN:
-                raise Invalid(f"{line.name} cannot be used here; use {', '.join(_KNOWN)}")
-            step, variables = Step(line, parse(line, "\\")), pairs(config.get("Env") or ())
-            config, _ = applied(config, step, variables, "\\", own_command)
+            for line in read(change).lines:
+                if line.name not in _KNOWN:
+                    raise Invalid(f"{line.name} cannot be used here; use {', '.join(_KNOWN)}")
+                step, variables = Step(line, parse(line, "\\")), pairs(config.get("Env") or ())
+                config, _ = applied(config, step, variables, "\\", own_command)
+                own_command = own_command or line.name == "CMD"
         except (ValueError, Invalid) as error:
             why = str(error).removeprefix("dockerfile parse error on line 1: ")
             raise Invalid(f"change {change[:200]!r}: {why}") from error
-        own_command = own_command or line.name == "CMD"
     return config

@@ -225,3 +225,7 @@ def test_commit_changes_set_fields_of_the_image_config() -> None:
 def test_invalid_commit_changes_are_refused(change: str) -> None:
     with pytest.raises(Invalid, match="change"):
         commit_changes.apply([change])
+
+
+def test_one_commit_change_may_have_several_lines() -> None:
+    assert commit_changes.apply(["ENV A=me\nUSER $A"]) == {"Env": ["A=me"], "User": "me"}
