@@ -19,9 +19,9 @@ async def leave_cluster(swarm: Swarm, force: bool) -> None:
     lost.
     """
     async with swarm.exclusively(member=True):
-        member, others = swarm.member, _other_managers(swarm)
         if not force:
-            await _check_leave(swarm, len(others))
+            await _check_leave(swarm)
+        member, others = swarm.member, _other_managers(swarm)
         if member is not None and others and not member.is_copy:
             await _leave_raft(member)
         elif member is not None and member.manager is None:
@@ -54,7 +54,7 @@ def _other_managers(swarm: Swarm) -> list[str]:
     return [node_id for node_id in known if node_id != swarm.node_id]
 
 
-async def _check_leave(swarm: Swarm, other_managers: int) -> None:
+async def _check_leave(swarm: Swarm) -> None:
     """Raise Unavailable if this node can leave only with --force. Say what would be lost."""
     files = swarm.deps.files
     if isinstance(swarm.phase, AwaitsKey):
@@ -62,9 +62,11 @@ async def _check_leave(swarm: Swarm, other_managers: int) -> None:
             "Swarm is encrypted and locked. Please unlock it first or use `--force` to ignore "
             "this message."
         )
+    # The disk comes first, because the manager of a promoted node may start meanwhile.
+    has_log = await read_in_thread(files.has_log)
     if swarm.is_manager:
-        raise Unavailable(_warning(other_managers))
-    if await read_in_thread(files.has_log):
+        raise Unavailable(_warning(len(_other_managers(swarm))))
+    if has_log:
         raise Unavailable(
             f"This node is a manager that does not run, and {files.raft_directory} may hold the "
             "last copy of the cluster's state. Copy that directory, or see that other managers "

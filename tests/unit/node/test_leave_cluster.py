@@ -1,0 +1,32 @@
+"""Tests that `swarm leave` loses neither a cluster's state nor its quorum by accident."""
+
+from pathlib import Path
+
+import pytest
+
+from common.errors import Unavailable
+from common.model.cluster import Cluster
+from common.model.node import Role
+from node.membership.leave_cluster import leave_cluster
+from tests.support.formation import machines
+
+pytestmark = pytest.mark.real_time  # the nodes use real sockets
+
+
+async def test_a_promoted_node_needs_force_if_its_manager_starts_during_the_check(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with machines(tmp_path, 2) as (manager, worker):
+        await manager.init()
+        (cluster,) = manager.store.view().find(Cluster)
+        await worker.join(cluster.root_ca.join_token_worker, manager)
+
+        async def late_answer(*_: object, **__: object) -> bool:
+            assert worker.swarm.member is not None
+            await manager.set_role(worker.swarm.node_id, Role.MANAGER)
+            await worker.swarm.member.wait_until_voter()
+            return False
+
+        monkeypatch.setattr("node.membership.leave_cluster.read_in_thread", late_answer)
+        with pytest.raises(Unavailable, match="leaves 1 managers out of 2"):
+            await leave_cluster(worker.swarm, force=False)
