@@ -4,6 +4,7 @@ import logging
 
 from common.asyncio_tasks import read_in_thread
 from common.errors import ShoalError, Unavailable
+from node.membership.credentials.identity import IdentityFiles
 from node.membership.local_state import AwaitsKey
 from node.membership.member import ClusterMembership
 from node.membership.swarm import WELCOME_S, Swarm
@@ -63,15 +64,21 @@ async def _check_leave(swarm: Swarm) -> None:
             "this message."
         )
     # The disk comes first, because the manager of a promoted node may start meanwhile.
-    has_log = await read_in_thread(files.has_log)
+    has_state = await read_in_thread(_may_have_state, files, has_started=bool(swarm.member))
     if swarm.is_manager:
         raise Unavailable(_warning(len(_other_managers(swarm))))
-    if has_log:
+    if has_state:
         raise Unavailable(
-            f"This node is a manager that does not run, and {files.raft_directory} may hold the "
+            f"This node is a manager that does not run, and {files.directory} may hold the "
             "last copy of the cluster's state. Copy that directory, or see that other managers "
             "run; then use `--force` to remove it and leave."
         )
+
+
+def _may_have_state(files: IdentityFiles, *, has_started: bool) -> bool:
+    """Whether leaving would delete a Raft log, or the keys of one that was moved. It blocks."""
+    may_be_moved = not has_started or any(files.directory.glob("*/*.wal"))
+    return files.has_log() or (may_be_moved and files.keyring.path.exists())
 
 
 async def _leave_raft(member: ClusterMembership) -> None:

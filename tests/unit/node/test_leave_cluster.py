@@ -30,3 +30,28 @@ async def test_a_promoted_node_needs_force_if_its_manager_starts_during_the_chec
         monkeypatch.setattr("node.membership.leave_cluster.read_in_thread", late_answer)
         with pytest.raises(Unavailable, match="leaves 1 managers out of 2"):
             await leave_cluster(worker.swarm, force=False)
+
+
+@pytest.mark.parametrize("to", ["swarm/raft.damaged", "elsewhere"])
+async def test_a_manager_whose_log_was_moved_needs_force(tmp_path: Path, to: str) -> None:
+    async with machines(tmp_path, 1) as (machine,):
+        await machine.init()
+        await machine.swarm.close()
+        machine.swarm.deps.files.raft_directory.rename(machine.directory / to)
+        await machine.restart()
+        with pytest.raises(Unavailable, match="may hold the last copy"):
+            await leave_cluster(machine.swarm, force=False)
+
+
+async def test_a_manager_that_gets_no_new_log_needs_force(tmp_path: Path) -> None:
+    async with machines(tmp_path, 2) as (first, second):
+        await first.init()
+        (cluster,) = first.store.view().find(Cluster)
+        await second.join(cluster.root_ca.join_token_manager, first)
+        await first.crash()
+        await second.crash()
+        log = second.swarm.deps.files.raft_directory
+        log.rename(log.with_name("raft.damaged"))
+        await second.restart()
+        with pytest.raises(Unavailable, match="may hold the last copy"):
+            await leave_cluster(second.swarm, force=False)
