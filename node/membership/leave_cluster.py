@@ -1,5 +1,6 @@
 """Carries out `swarm leave`, or says what would be lost by it."""
 
+import contextlib
 import logging
 
 from common.asyncio_tasks import read_in_thread
@@ -91,10 +92,13 @@ async def _leave_raft(member: ClusterMembership) -> None:
     assert manager is not None
     try:
         if manager.is_leader:
-            await manager.raft.transfer()
+            with contextlib.suppress(ShoalError):  # for example if no other one has a vote yet
+                await manager.raft.transfer()
         await manager.wait_leader(WELCOME_S / 4)
-        leader = manager.leader_address
-        await member.trust.client.call(leader, "POST", "/raft/leave", timeout_s=WELCOME_S)
+        if leader := manager.leader_address:
+            await member.trust.client.call(leader, "POST", "/raft/leave", timeout_s=WELCOME_S)
+        else:  # a demoted leader hands over as soon as it can
+            await manager.demote_leaving_manager(member.trust.certificate.identity)
     except ShoalError as error:
         log.warning(
             "this manager left, but the other managers may still count it as a member",

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from common.errors import Unavailable
+from common.errors import Conflict, Unavailable
 from common.model.cluster import Cluster
 from common.model.node import Role
 from node.membership.leave_cluster import leave_cluster
@@ -55,3 +55,22 @@ async def test_a_manager_that_gets_no_new_log_needs_force(tmp_path: Path) -> Non
         await second.restart()
         with pytest.raises(Unavailable, match="may hold the last copy"):
             await leave_cluster(second.swarm, force=False)
+
+
+async def test_a_leader_leaves_the_raft_group_even_if_its_first_handover_fails(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with machines(tmp_path, 2) as (first, second):
+        await first.init()
+        (cluster,) = first.store.view().find(Cluster)
+        await second.join(cluster.root_ca.join_token_manager, first)
+        raft, transfer = first.manager.raft, first.manager.raft.transfer
+
+        async def fail_once() -> None:
+            monkeypatch.setattr(raft, "transfer", transfer)
+            raise Conflict("no manager can take over yet")
+
+        monkeypatch.setattr(raft, "transfer", fail_once)
+        await leave_cluster(first.swarm, force=True)
+        members = second.manager.raft.status.members
+        assert [one.node_id for one in members] == [second.swarm.node_id]
