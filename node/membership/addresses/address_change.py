@@ -85,9 +85,10 @@ def listen_address(
 
     Raises Invalid if that is an interface, and it has no address now.
     """
-    if config.listen_addr:
-        return join_address(*listening(config.listen_addr, config.listen_port, interfaces))
     bound, port = split_port(state.listen, 1, "listen address")
+    choices = _preferring(bound, interfaces)
+    if config.listen_addr:
+        return join_address(*listening(config.listen_addr, config.listen_port, choices))
     given, is_same = state.listen_interface, bound == host_of(state.address)
     setting = host_of(config.advertise_addr)
     if is_same and (_is_interface(setting) or is_here(setting, interfaces)):
@@ -96,7 +97,7 @@ def listen_address(
         # Earlier releases did not store what was asked for, and let both addresses move together.
         asked = host_of(state.advertise)
         given = asked if _is_interface(asked) or is_here(asked, interfaces) else ""
-    return join_address(listening(given, port, interfaces)[0], port) if given else state.listen
+    return join_address(listening(given, port, choices)[0], port) if given else state.listen
 
 
 def missing(state: NodeIdentity, interfaces: Sequence[Interface]) -> list[str]:
@@ -140,7 +141,8 @@ def _advertised(
     """Return the address and port that the node advertises now (see the top of this module)."""
     host, port = split_port(state.address, config.listen_port, "advertise address")
     if config.advertise_addr or _is_interface(state.advertise):
-        return advertised(config.advertise_addr or state.advertise, port, interfaces)
+        given = config.advertise_addr or state.advertise
+        return advertised(given, port, _preferring(host, interfaces))
     first = host_of(state.advertise or state.first_address)
     if is_here(first, interfaces):
         return first, port
@@ -149,6 +151,11 @@ def _advertised(
     if host_of(listen_address(state, config, interfaces)) == host:
         return host, port  # nothing would answer at another address
     return _successor(state, interfaces) or (host if state.advertise else towards_managers()), port
+
+
+def _preferring(used: str, interfaces: Sequence[Interface]) -> list[Interface]:
+    """Return `interfaces` without the addresses beside `used`, such as a floating IP."""
+    return [replace(one, addresses=(used,)) if used in one.addresses else one for one in interfaces]
 
 
 def _successor(state: NodeIdentity, interfaces: Sequence[Interface]) -> str:

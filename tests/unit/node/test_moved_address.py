@@ -192,3 +192,12 @@ def test_a_node_behind_nat_keeps_its_public_address_and_waits_for_nothing() -> N
     assert (found.data_address, found.behind_nat) == ("203.0.113.9", True)
     found = follow(before, on("10.0.0.5"), data_path_addr="eth0")
     assert (found.data_address, found.behind_nat) == ("10.0.0.5", False)
+
+
+@pytest.mark.parametrize(
+    "config", [{}, {"advertise_addr": "eth0:2377"}, {"listen_addr": "eth0:2377"}]
+)
+def test_a_node_keeps_its_address_if_its_interface_gets_another(config: dict[str, str]) -> None:
+    before = stored_identity(listen="192.0.2.3:2377", advertise="eth0", data_path="eth0")
+    before = replace(before, listen_interface="eth0")
+    assert after_start(before, on("203.0.113.9", "192.0.2.3"), **config) == before
