@@ -141,7 +141,7 @@ def _advertised(
     """Return the address and port that the node advertises now (see the top of this module)."""
     host, port = split_port(state.address, config.listen_port, "advertise address")
     if config.advertise_addr or _is_interface(state.advertise):
-        given = config.advertise_addr or state.advertise
+        given = config.advertise_addr or host_of(state.advertise)
         return advertised(given, port, _preferring(host, interfaces))
     first = host_of(state.advertise or state.first_address)
     if is_here(first, interfaces):

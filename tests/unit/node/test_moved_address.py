@@ -201,3 +201,10 @@ def test_a_node_keeps_its_address_if_its_interface_gets_another(config: dict[str
     before = stored_identity(listen="192.0.2.3:2377", advertise="eth0", data_path="eth0")
     before = replace(before, listen_interface="eth0")
     assert after_start(before, on("203.0.113.9", "192.0.2.3"), **config) == before
+
+
+def test_a_new_listen_port_stays_if_an_interface_was_advertised_with_its_port() -> None:
+    state = stored_identity(advertise="eth0:2377")
+    for _ in range(2):
+        state = follow(state, on("192.0.2.3"), listen_addr="0.0.0.0:2378")
+        assert state.address == "192.0.2.3:2378"
