@@ -97,11 +97,13 @@ def addresses(
     """Return the addresses that the request and the settings ask for.
 
     If they have no address to advertise, the node advertises `source`. If `source` is "", too,
-    `advertised` chooses the address. Raises Invalid.
+    it advertises the address at which it listens, or else `advertised` chooses. Raises Invalid.
     """
     listen = listen_address(asked.listen_addr, config, interfaces)
     given = config.advertise_addr or asked.advertise_addr
     data_path = config.data_path_addr or asked.data_path_addr
+    if not source and any(listen[0] in one.addresses for one in interfaces if one.name != "lo"):
+        source = listen[0]
     host, port = advertised(given or source, listen[1], interfaces)
     check_port(host, port, listen[1], interfaces)
     overlay = data_address(data_path, host, interfaces)

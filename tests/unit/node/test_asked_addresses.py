@@ -81,3 +81,12 @@ def test_the_error_about_a_used_overlay_port_names_the_option() -> None:
         with pytest.raises(Invalid, match=f"UDP port {port} is in use by .* --data-path-port"):
             check_data_port(port)
     check_data_port(port)
+
+
+@pytest.mark.parametrize(
+    ("listen", "host"), [("10.0.0.5", "10.0.0.5"), ("wg0", "10.0.0.5"), ("127.0.0.1", "192.0.2.5")]
+)
+def test_a_first_manager_advertises_where_others_can_reach_it(listen: str, host: str) -> None:
+    interfaces = [*HERE, Interface("wg0", ("10.0.0.5",))]
+    found = addresses(InitRequest(listen_addr=listen), DaemonConfig(), interfaces)
+    assert (found.address, found.data_address) == (f"{host}:2377", host)
