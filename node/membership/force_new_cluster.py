@@ -24,6 +24,7 @@ from node.host.address import (
     join_address,
     split_port,
 )
+from node.membership.addresses.address_change import host_of
 from node.membership.addresses.asked_addresses import (
     interface_in,
     is_here,
@@ -64,6 +65,9 @@ def readdressed(
         state = replace(state, listen_interface=interface_in(asked.listen_addr, interfaces))
     if asked.advertise_addr and not config.advertise_addr:
         before, (host, port) = host, advertised(asked.advertise_addr, port, interfaces)
+        is_same = state.data_path and state.data_path == host_of(state.advertise)
+        if is_same and is_here(host, interfaces):  # the same address for both moves for both
+            state = replace(state, data_address=host, data_path=host_of(asked.advertise_addr))
         state = replace(
             state,
             address=join_address(host, port),

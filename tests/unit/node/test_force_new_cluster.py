@@ -47,3 +47,10 @@ def test_a_routers_address_cannot_be_used_for_overlays() -> None:
         stored_identity(), DaemonConfig(), advertise_addr=ROUTER, data_path_addr="eth0"
     )
     assert (found.address, found.data_address) == (f"{ROUTER}:2377", "192.0.2.3")
+
+
+def test_the_same_address_for_both_purposes_moves_for_both() -> None:
+    lost = "198.51.100.7"
+    before = stored_identity(f"{lost}:2377", lost, advertise=lost, data_path=lost)
+    found = after_command(before, DaemonConfig(), advertise_addr="192.0.2.3")
+    assert (found.address, found.data_address) == ("192.0.2.3:2377", "192.0.2.3")
