@@ -26,6 +26,7 @@ from node.host.address import (
 )
 from node.membership.addresses.address_change import host_of
 from node.membership.addresses.asked_addresses import (
+    check_port,
     interface_in,
     is_here,
     is_listen_asked,
@@ -65,6 +66,7 @@ def readdressed(
         state = replace(state, listen_interface=interface_in(asked.listen_addr, interfaces))
     if asked.advertise_addr and not config.advertise_addr:
         before, (host, port) = host, advertised(asked.advertise_addr, port, interfaces)
+        check_port(host, port, split_port(state.listen, 1, "listen address")[1], interfaces)
         is_same = state.data_path and state.data_path == host_of(state.advertise)
         if is_same and is_here(host, interfaces):  # the same address for both moves for both
             state = replace(state, data_address=host, data_path=host_of(asked.advertise_addr))

@@ -54,3 +54,8 @@ def test_the_same_address_for_both_purposes_moves_for_both() -> None:
     before = stored_identity(f"{lost}:2377", lost, advertise=lost, data_path=lost)
     found = after_command(before, DaemonConfig(), advertise_addr="192.0.2.3")
     assert (found.address, found.data_address) == ("192.0.2.3:2377", "192.0.2.3")
+
+
+def test_a_port_at_which_the_node_does_not_listen_is_refused() -> None:
+    with pytest.raises(Invalid, match="listens on port 2377"):
+        after_command(stored_identity(), DaemonConfig(), advertise_addr="192.0.2.3:2378")
