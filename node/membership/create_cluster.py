@@ -76,7 +76,7 @@ async def _create(
             "the new cluster's manager did not start in time, so there is no cluster: try "
             "again when this machine has less to do"
         ) from error
-    await run_in_thread_shielded(files.save_state, state)
+    await run_in_thread_shielded(files.save_state, member.state)
     member.start_agent()
     # The cluster exists, even if the agent of this node has no session yet.
     async with at_most(WELCOME_S):

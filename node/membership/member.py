@@ -225,12 +225,16 @@ class ClusterMembership:
                 group.create_task(self.follower.run(machine), name="addresses")
                 group.create_task(self.trust.renew_in_time(), name="renewal")
                 group.create_task(self.trust.apply_roots(), name="trust")
-                group.create_task(self._identity.run(), name="save")
+                group.create_task(self._save_identity(), name="save")
                 self._agent_task = group.create_task(self._run_agent(), name="agent")
                 group.create_task(self._record_usage(), name="usage history")
                 group.create_task(self.audit.run(), name="audit")
                 expiring = self.images.run_as_worker(lambda: self.trust.role == WORKER)
                 group.create_task(expiring, name="images of a former manager")
+
+    async def _save_identity(self) -> None:
+        await self._agent_may_start.wait()  # a saved identity says that the cluster exists
+        await self._identity.run()
 
     async def _record_usage(self) -> None:
         try:

@@ -33,6 +33,7 @@ from node.membership.local_state import Failed
 from node.membership.member import ClusterMembership, MembershipDeps
 from node.membership.recover_cluster import force_new_cluster
 from node.membership.swarm import Swarm
+from tests.support.formation import machines
 from tests.support.memory_proposer import LoopClock
 from tests.support.ports import free_port
 from tests.unit.manager.ca.test_authority import KEY, NOW, REQUEST, ROOT
@@ -277,3 +278,20 @@ async def test_no_write_of_the_identity_outlives_the_membership() -> None:
     may_end.set()
     await asyncio.wait([saving])
     assert not ended
+
+
+@pytest.mark.real_time
+async def test_a_first_manager_saves_its_identity_only_when_its_cluster_exists(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.membership.addresses.address_change.hardware_of", lambda _: ("mac",))
+    async with machines(tmp_path, 1) as (machine,):
+        saved = set()
+
+        def save(state: NodeIdentity) -> None:
+            exists = machine.swarm.is_manager and machine.node(state.node_id) is not None
+            saved.add((exists, state.hardware))
+
+        monkeypatch.setattr(machine.swarm.deps.files, "save_state", save)
+        await machine.init()
+        assert saved == {(True, ("mac",))}
