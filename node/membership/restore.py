@@ -126,9 +126,15 @@ async def _still_running(
     """
     client = rpc.Client(tls.client_context(credentials.root, credentials))
 
-    async def answers(one: LostManager) -> str:
+    async def ping(one: LostManager) -> str:
         await client.call(one.addr, "GET", "/ping", host=one.node_id, timeout_s=ANSWER_S)
         return one.addr
+
+    async def answers(one: LostManager) -> str:
+        """It may have been demoted since the backup, and then names its leader."""
+        notice = send(client, Node(id=one.node_id, listener=one.addr), ManagerNotice())
+        own, leader = await asyncio.gather(_or_nothing(ping(one)), _or_nothing(notice))
+        return own or leader
 
     lost = [one for one in managers if one.addr]
     others = [node for node in backup.view.all(Node) if node.role is Role.WORKER and node.listener]

@@ -91,3 +91,22 @@ async def test_a_cluster_can_be_restored_on_another_machine(tmp_path: Path) -> N
         await until("nobody else manages", lambda: not any(one.swarm.is_manager for one in old))
         assert new.leads
         assert new.store.view().find(Secret)[0].spec == secret.spec
+
+
+async def test_a_manager_that_was_demoted_since_the_backup_names_its_leader(tmp_path: Path) -> None:
+    async with machines(tmp_path, 3) as (first, second, new):
+        node_id = await first.init()
+        backup = await backed_up(first, first)
+        await second.join(backup.cluster.root_ca.join_token_manager, first)
+        await first.set_role(node_id, Role.WORKER)
+        member = first.swarm.member
+
+        def is_worker() -> bool:
+            assert member is not None
+            listener = member._listener
+            listens = listener and listener.role == "worker" and listener.server.address
+            return bool(listens and member._leader() == second.address)
+
+        await until("the first is a worker of the second", is_worker)
+        with pytest.raises(Conflict, match=f"still run: {second.address}"):
+            await restore_cluster(new.swarm, backup, asked(new))
