@@ -39,13 +39,26 @@ class WebSocketStream:
 
     def __init__(self, socket: "aiohttp.ClientWebSocketResponse | web.WebSocketResponse") -> None:
         self._socket = socket
+        self._pauses_from: int | None = None
 
     @property
     def identity(self) -> Identity | None:
         """Return the node at the other end, or None without a node's certificate."""
         return peer_identity(self._socket.get_extra_info("ssl_object"))
 
+    def allow_pauses(self, from_size: int = 0) -> None:
+        """Let the reader pause for longer than SILENCE_MS, once a message has `from_size` bytes.
+
+        The price: if its machine fails while data is under way, the kernel needs minutes to say so.
+        """
+        self._pauses_from = from_size
+
     async def send(self, data: bytes) -> None:
+        if self._pauses_from is not None and len(data) >= self._pauses_from:
+            self._pauses_from = None
+            if (connection := self._socket.get_extra_info("socket")) is not None:
+                with contextlib.suppress(OSError, ValueError):  # the socket is closed already
+                    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0)
         try:
             await self._socket.send_bytes(data)
         except (aiohttp.ClientError, ConnectionError, RuntimeError) as error:

@@ -36,6 +36,9 @@ if TYPE_CHECKING:
 CONNECTIONS_MAX = 2048
 OF_SERVICE_MAX = 256
 OF_STACK_MAX = 512
+# A task that sends this much at once uploads something, and its reader may be slow. For smaller
+# requests, it matters more that the failure of a manager is noticed soon.
+_UPLOAD_BYTES = 16 * 1024
 
 ServeApi = Callable[[socket.socket, Callable[[], Caller]], Awaitable[object]]
 """Lets the API serve and close a connection. The function names the sender of each request."""
@@ -140,7 +143,9 @@ async def connect(client: rpc.Client, managers: Iterable[str], task_id: str) -> 
     refused, reason = False, "none is known"
     for address in managers:
         try:
-            return await client.stream(address, PATH.format(task=task_id), limit=LIMIT)
+            stream = await client.stream(address, PATH.format(task=task_id), limit=LIMIT)
+            stream.allow_pauses(_UPLOAD_BYTES)
+            return stream
         except NodeRemoved:
             raise
         except ShoalError as error:

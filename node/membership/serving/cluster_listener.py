@@ -335,7 +335,11 @@ class Listener:
         manager, sockets = self._guard.running_manager(), self._services.sockets
         await api_socket_route.catch_up(manager, task_id)
         with sockets.admitted(manager.store, node_id, task_id) as connection:
-            serve = partial(sockets.serve, connection)
+
+            async def serve(stream: rpc.WebSocketStream) -> None:
+                stream.allow_pauses()
+                await sockets.serve(connection, stream)
+
             return await self._serve(request, serve, socket_relay.LIMIT)
 
     async def _hold_image(self, request: web.Request, caller: Identity) -> web.StreamResponse:

@@ -17,6 +17,7 @@ from common.wire import rpc
 from common.wire.frames import MESSAGE_LIMIT, accept_frames
 from common.wire.message_stream import StreamClosed
 from manager.ca import certificates
+from node.membership.serving import api_socket_route
 from tests.support.ports import free_port
 
 pytestmark = pytest.mark.real_time
@@ -228,3 +229,23 @@ async def test_a_frame_that_is_too_long_ends_the_connection() -> None:
         sender._transport.write((MESSAGE_LIMIT + 1).to_bytes(4))
         async with asyncio.timeout(10):
             await sender.lost()
+
+
+async def test_an_upload_of_a_task_may_wait_for_its_reader() -> None:
+    """Small requests keep the time limit, so that they soon go to another manager."""
+
+    async def read(request: web.Request) -> web.StreamResponse:
+        stream = await rpc.accept_stream(request)
+        with contextlib.suppress(StreamClosed):
+            while True:
+                await stream.receive()
+        return web.Response()
+
+    async with server(read) as address, client() as caller:
+        stream = await api_socket_route.connect(caller, [address], "task")
+        assert isinstance(stream, rpc.WebSocketStream)
+        connection = stream._socket.get_extra_info("socket")
+        for size, limit in ((200, rpc.SILENCE_MS), (32768, 0), (200, 0)):
+            await stream.send(bytes(size))
+            assert connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == limit
+        await stream.close()
