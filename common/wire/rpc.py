@@ -167,11 +167,14 @@ class Client:
                     ssl=self._context,
                     server_hostname=host,
                     proxy=proxy,
+                    allow_redirects=False,
                 ) as answer,
             ):
                 content = await _bounded(answer.content, limit)
                 if answer.status >= 400:
                     raise error_of(answer.status, content)
+                if answer.status >= 300:
+                    raise Unavailable(f"{address} answered with a redirect, which is not followed")
                 return content
         except (aiohttp.ClientError, OSError, ValueError) as error:
             raise unreachable(address, error) from error

@@ -249,3 +249,16 @@ async def test_an_upload_of_a_task_may_wait_for_its_reader() -> None:
             await stream.send(bytes(size))
             assert connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == limit
         await stream.close()
+
+
+async def test_a_call_follows_no_redirect() -> None:
+    seen = []
+
+    async def redirect(request: web.Request) -> web.Response:
+        seen.append(request.path)
+        return web.Response(status=307, headers={"Location": "/elsewhere"})
+
+    async with server(redirect) as address, client() as caller:
+        with pytest.raises(Unavailable, match="redirect"):
+            await caller.call(address, "POST", "/", {})
+    assert seen == ["/"]
