@@ -30,7 +30,8 @@ def printable(value: object) -> str:
     These are the credentials and query values of URLs, passwords in mount options, and the
     cluster's tokens and keys. In a malformed URL, more than the password may be hidden.
     """
-    text = _URL.sub(_printable_url, str(value))
+    # A file name that is not UTF-8 has surrogates, which neither JSON nor MessagePack can carry.
+    text = _URL.sub(_printable_url, str(value).encode(errors="backslashreplace").decode())
     return _SECRETS.sub(lambda found: (found[1] or found[2] or found[3]) + HIDDEN, text)
 
 

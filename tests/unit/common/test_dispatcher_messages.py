@@ -1,9 +1,15 @@
 """Tests how agents and managers handle messages that they cannot read."""
 
+import errno
+import os
+
 import msgspec
 import pytest
 
-from common.protocol.dispatcher import UnknownMessage, decode_from_agent, decode_to_agent
+from common.errors import ShoalError, describe
+from common.protocol.dispatcher import UnknownMessage, decode_from_agent, decode_to_agent, encode
+from common.protocol.local_volumes import VolumeReply
+from worker.volumes.disk_errors import disk_errors
 
 
 @pytest.mark.parametrize("decode", [decode_from_agent, decode_to_agent])
@@ -14,3 +20,10 @@ def test_unknown_messages_are_accepted_and_invalid_ones_refused(decode) -> None:
             decode(msgspec.msgpack.encode(broken))
     with pytest.raises(msgspec.DecodeError):
         decode(b"\xc1")
+
+
+def test_an_error_about_a_file_name_that_is_not_utf8_can_be_sent() -> None:
+    with pytest.raises(ShoalError) as caught, disk_errors("copy data for a backup"):
+        raise OSError(errno.ENOSPC, "No space left on device", os.fsdecode(b"caf\xe9.jpg"))
+    reply = VolumeReply(request_id="1", error=describe(caught.value))
+    assert decode_from_agent(encode(reply)) == reply
