@@ -54,6 +54,8 @@ def _login_length(rest: str) -> int:
         word = rest
     elif ":" not in authority:
         word = authority
+    elif "@" not in authority and "/@" in word and not _HOST_AND_PORT.fullmatch(authority):
+        return word.rindex("@")
     return max((end.start() for end in _END_OF_LOGIN.finditer(word)), default=0)
 
 
