@@ -37,7 +37,7 @@ def printable(value: object) -> str:
 
 def _printable_url(found: re.Match[str]) -> str:
     rest = found[1]
-    if end := _login_length(rest):
+    if (end := _login_length(rest)) and rest[:end] != "USER":  # a placeholder in advice
         rest = HIDDEN + rest[end:]
     word = _start(_WORD, rest)
     path, mark, query = word.partition("?")

@@ -52,6 +52,7 @@ def assert_hidden(caught: pytest.ExceptionInfo[ShoalError]) -> None:
         ("SWMTKN-1-0123456789-s3cr3t is wrong", "SWMTKN-1-xxxxx is wrong"),
         ("SWMKEY-1-s3cr3t+/abc BACKUPKEY-1-s3cr3t+/abc", "SWMKEY-1-xxxxx BACKUPKEY-1-xxxxx"),
         ("https://alice:s3cr3t/@example.org/a", "https://xxxxx@example.org/a"),
+        ("must be sftp://USER@HOST:PORT/PATH", None),
         ("use tcp://HOST:PORT or unix:///PATH", None),
         ("cannot reach https://[::1]:5000/v2/: ask admin@example.org", None),
         ("http://npm:4873/@scope/x docker-image://alpine:3@sha256:abc", None),
