@@ -17,7 +17,9 @@ CRASHING_MAX_S = 60.0
 # added, because old tasks may still hold what the new ones need.
 BLOCKED_S = 20.0
 _DEPENDENCY = re.compile(r"waits for (the update of )?service ")
-_HOME = re.compile(r"waits for (a choice: |its volumes |\S+, which .* has its volume)")
+_HOME = re.compile(
+    r"waits for (a choice: |its volumes |service \S+ to stop,|\S+, which .* has its volume)"
+)
 
 
 class Activity(enum.IntEnum):
@@ -32,10 +34,10 @@ class Activity(enum.IntEnum):
 
 def of_waiting(reason: str, *, has_cluster_volume: bool) -> tuple[Activity, str]:
     """Return the activity of a task that waits, and `reason` if the wait may be in vain."""
-    if _DEPENDENCY.match(reason):
-        return (Activity.BLOCKED if "does not exist" in reason else Activity.IDLE), reason
     if _HOME.match(reason):
         return Activity.BLOCKED, reason
+    if _DEPENDENCY.match(reason):
+        return (Activity.BLOCKED if "does not exist" in reason else Activity.IDLE), reason
     # A volume may be being moved, or being created by a storage plugin.
     if reason.startswith("wait") or has_cluster_volume:
         return Activity.TRYING, ""

@@ -181,3 +181,14 @@ def test_a_task_that_has_done_its_work_is_called_completed():
     spec = {"Mode": {"Replicated": {}}, "TaskTemplate": {"RestartPolicy": {"Condition": "none"}}}
     now = Watch().progress({"Spec": spec}, [task(0, "complete", desired="shutdown")], NODES)
     assert now == ("1 of 1 tasks completed", True, None)
+
+
+def test_a_second_writer_of_a_volume_is_blocked_and_has_no_dependency():
+    reason = "waits for service old to stop, which runs the same program on its volume data"
+    twin = waiting("pending", reason)
+    cluster = Cluster({"db": twin})
+    watch = Watch(clock=lambda: cluster.now)
+    for cluster.now in (0, 30):
+        now = watch.progress(cluster.get("/services")[0], twin(0), NODES)
+    assert str(now.failure).endswith(reason)
+    assert Cluster({"app": DEPENDS, "db": twin}).deploy().startswith("db: a task could not start")
