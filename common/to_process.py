@@ -96,7 +96,8 @@ class _Child:
         """Run the process with the input `data`. Return its exit code, stdout and stderr."""
         with memory_file(data) as given, memory_file() as trouble:
             self._process = subprocess.Popen(
-                [sys.executable, "-m", __name__, self._what],
+                # -P: do not import modules from the current directory
+                [sys.executable, "-P", "-m", __name__, self._what],
                 stdin=given,
                 stdout=subprocess.PIPE,
                 stderr=trouble,

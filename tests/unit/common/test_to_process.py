@@ -102,3 +102,11 @@ async def test_a_long_call_does_not_block_the_thread_pool(tmp_path: Path) -> Non
         while not await asyncio.to_thread(told.exists):  # noqa: ASYNC110, TID251
             await asyncio.sleep(0.01)
         dozing.cancel()
+
+
+async def test_nothing_is_imported_from_the_working_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "msgspec.py").write_text("raise SystemExit('a file of the user')")
+    monkeypatch.chdir(tmp_path)
+    await run_in_process(shift, Identity("n", "r", "c"), dt.timedelta(1), dt.datetime.now(dt.UTC))
