@@ -10,6 +10,7 @@ import ipaddress
 import msgspec
 
 from common.errors import Invalid
+from common.model.base import ZERO_TIME
 from common.model.task import TaskState, TaskStatus
 from common.protocol.dispatcher import Hello
 from common.protocol.path_checks import SENDERS_MAX, PathReport
@@ -17,6 +18,7 @@ from common.protocol.path_checks import SENDERS_MAX, PathReport
 HELLO_BYTES_MAX = 256 * 1024
 STATUS_BYTES_MAX = 1024 * 1024  # maximum size of a task's status; enough for 10,000 published ports
 
+_TIME_MAX = ZERO_TIME.replace(year=9999)
 _encoder = msgspec.msgpack.Encoder()
 
 
@@ -51,6 +53,7 @@ def may_report(status: TaskStatus) -> bool:
     return (
         TaskState.ACCEPTED <= status.state <= TaskState.REJECTED
         and status.timestamp.tzinfo is not None
+        and ZERO_TIME <= status.timestamp < _TIME_MAX
         and is_ipv4(status.node_address)
         and len(_encoder.encode(status)) <= STATUS_BYTES_MAX
     )

@@ -7,6 +7,8 @@ import msgspec
 import pytest
 
 from common.errors import ShoalError, describe
+from common.model.task import TaskStatus
+from common.protocol import validate
 from common.protocol.dispatcher import UnknownMessage, decode_from_agent, decode_to_agent, encode
 from common.protocol.local_volumes import VolumeReply
 from worker.volumes.disk_errors import disk_errors
@@ -27,3 +29,9 @@ def test_an_error_about_a_file_name_that_is_not_utf8_can_be_sent() -> None:
         raise OSError(errno.ENOSPC, "No space left on device", os.fsdecode(b"caf\xe9.jpg"))
     reply = VolumeReply(request_id="1", error=describe(caught.value))
     assert decode_from_agent(encode(reply)) == reply
+
+
+@pytest.mark.parametrize("time", ["9999-12-31T23:59:59-23:00", "0001-01-01T00:00:00+23:00"])
+def test_a_status_whose_time_cannot_be_stored_is_refused(time: str) -> None:
+    data = msgspec.msgpack.encode({"State": "running", "Timestamp": time})
+    assert not validate.may_report(msgspec.msgpack.decode(data, type=TaskStatus))
