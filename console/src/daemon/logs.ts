@@ -52,6 +52,7 @@ export function joined(lines: LogLine[], added: LogLine[]): LogLine[] {
   const isSorted = added.every(
     (line, place) => line.time === "" || line.time >= (added[place - 1]?.time ?? begin),
   );
-  if (!isSorted) all.sort((a, b) => (a.time < b.time ? -1 : a.time > b.time ? 1 : 0));
+  const key = (line: LogLine): string => line.time || "~"; // the error that ends a log has no time, and comes last
+  if (!isSorted) all.sort((a, b) => (key(a) < key(b) ? -1 : key(a) > key(b) ? 1 : 0));
   return all.length > LINES_MAX ? all.slice(all.length - LINES_MAX) : all;
 }
