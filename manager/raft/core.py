@@ -191,7 +191,7 @@ class Raft:
         leadership = self._leading()
         if not self.can_change:
             raise Conflict("another change of the managers is in progress; try again")
-        states = MemberStates(self.id, leadership.is_active, self._caught_up)
+        states = MemberStates(self.id, leadership.is_following, self._caught_up)
         configuration = self.log.configuration
         changed = next_configuration(configuration, change, states)
         if changed is configuration:

@@ -135,6 +135,10 @@ class Leadership:
             self._now - progress.heard_at <= self._config.election_max_ticks
         )
 
+    def is_following(self, member_id: str) -> bool:
+        """Like `is_active`, but only after the member has confirmed entries to this leader."""
+        return self.is_active(member_id) and self._matched(member_id) > 0
+
     @property
     def _voters(self) -> tuple[str, ...]:
         return self._log.configuration.voters

@@ -51,8 +51,7 @@ class MemberStates(msgspec.Struct, frozen=True):
 
     leader_id: str
     # Whether a member has answered the leader within the last election time-out. Always true for
-    # the leader itself. If the leader or the member is new, true until the first election time-out
-    # has passed.
+    # the leader itself. False until the member has confirmed entries to this leader.
     active: Callable[[str], bool]
     # Whether a member has nearly the whole log, so that its vote would not delay commits.
     caught_up: Callable[[str], bool]

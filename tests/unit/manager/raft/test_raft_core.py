@@ -712,6 +712,14 @@ def let_timeout_pass_without(cores: Cores, *member_ids: str) -> None:
         cores.settle(without(*member_ids))
 
 
+def test_a_new_leader_does_not_count_on_a_member_that_has_never_answered() -> None:
+    cores = three()
+    cores.elect("a", without("c"))
+    with pytest.raises(Conflict, match="not a majority"):
+        cores["a"].propose_change(Remove("b"))
+    assert cores["a"].propose_change(Remove("c"))
+
+
 def test_a_removal_that_would_leave_no_majority_is_refused() -> None:
     cores = led()
     let_timeout_pass_without(cores, "c")
