@@ -92,6 +92,8 @@ def _add(configuration: Configuration, member: Member) -> Configuration:
             raise Conflict(
                 f"node {member.node_id} is already manager {other.id}; remove that member first"
             )
+        if other.address == member.address:
+            raise Conflict(f"address {member.address} belongs to manager {other.id}")
     if len(configuration.members) >= MEMBERS_MAX:
         raise Conflict(
             f"the cluster has {MEMBERS_MAX} managers, which is the highest possible number"
@@ -143,15 +145,13 @@ def _known(configuration: Configuration, member_id: str) -> Member:
 def _replace(configuration: Configuration, member: Member) -> Configuration:
     """Return `configuration` with `member`.
 
-    If there is a member with the same id, it is replaced.
+    If there is a member with the same id, it is replaced. Another member may still be listed with
+    its address: if two machines exchange their addresses, one has to be updated first.
     """
     _check_address(member.address)
     members = {other.id: other for other in configuration.members}
     if members.get(member.id) == member:
         return configuration
-    for other in configuration.members:
-        if other.address == member.address and other.id != member.id:
-            raise Conflict(f"address {member.address} belongs to manager {other.id}")
     return Configuration(tuple((members | {member.id: member}).values()), configuration.removed)
 
 

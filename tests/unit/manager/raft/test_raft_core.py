@@ -751,6 +751,15 @@ def test_invalid_membership_changes_are_refused(change: object, error: type[Exce
     assert cores["a"].log.last_index == before
 
 
+def test_two_members_can_exchange_their_addresses() -> None:
+    cores = led()
+    for one, other in ("bc", "cb"):
+        cores["a"].propose_change(UpdateAddress(one, member(other).address))
+        cores.settle()
+    found = [one.address for one in cores["c"].log.configuration.members]
+    assert found == [member(name).address for name in "acb"]
+
+
 def test_joining_again_updates_the_address_and_keeps_the_vote() -> None:
     cores = led()
     cores["a"].propose_change(AddLearner(Member("b", "node-b", "[fd00::2]:2377")))
