@@ -73,18 +73,18 @@ def plan(
     nodes: Sequence[Node],
     members: Sequence[Member],
     own_id: str,
-    behind: Collection[str] = (),
+    refused: Collection[str] = (),
 ) -> list[Step]:
     """Return the next steps to change the roles of nodes.
 
     At most one step changes the Raft members, because only one such change can run at a time.
 
-    `behind` has the Raft ids of learners that could not be promoted yet. Other learners are
-    promoted first.
+    `refused` has the Raft ids of members that could not be promoted or removed yet. Other members
+    come first, because their change may be what a removal needs to keep the quorum.
     """
     by_node = {member.node_id: member for member in members}
     steps: list[Step] = [step for node in nodes for step in _role_steps(node, by_node.get(node.id))]
-    change = _member_change(nodes, members, own_id, behind)
+    change = _member_change(nodes, members, own_id, refused)
     return steps if change is None else [*steps, change]
 
 
@@ -101,20 +101,17 @@ def _role_steps(node: Node, member: Member | None) -> list[Step]:
 
 
 def _member_change(
-    nodes: Sequence[Node], members: Sequence[Member], own_id: str, behind: Collection[str]
+    nodes: Sequence[Node], members: Sequence[Member], own_id: str, refused: Collection[str]
 ) -> Promote | Remove | HandOver | None:
     wanted = {node.id for node in nodes if node.spec.role is Role.MANAGER}
     surplus = [member for member in members if member.node_id not in wanted]
     others = [member for member in members if not member.learner and member.id != own_id]
-    for member in surplus:
-        if member.id != own_id:
-            return Remove(member.id)
-    if surplus and others:
+    changes: list[Promote | Remove] = [Remove(one.id) for one in surplus if one.id != own_id]
+    if surplus and others and not changes:
         return HandOver()
     # If this manager has to be removed, but no other one has a vote, a learner first needs a vote.
-    learners = [member.id for member in members if member.learner]
-    ready = [member_id for member_id in learners if member_id not in behind] or learners
-    return Promote(ready[0]) if ready else None
+    changes += [Promote(one.id) for one in members if one.learner and one not in surplus]
+    return min(changes, key=lambda change: change.id in refused, default=None)
 
 
 class RoleManager:
@@ -124,7 +121,7 @@ class RoleManager:
         self._store = store
         self._raft = raft
         self._clock = clock
-        self._behind: set[str] = set()
+        self._refused: set[str] = set()
 
     async def run(self) -> None:
         """Change the roles of nodes as needed, until cancelled.
@@ -159,9 +156,7 @@ class RoleManager:
         """
         await self._forget_removed()
         members = self._raft.status.members
-        if self._behind.issuperset(member.id for member in members if member.learner):
-            self._behind.clear()  # try to promote each of these learners again
-        steps = plan(self._store.view().find(Node), members, self._raft.member_id, self._behind)
+        steps = plan(self._store.view().find(Node), members, self._raft.member_id, self._refused)
         if writes := [step for step in steps if isinstance(step, SetRole | SetManagerStatus)]:
             await self._store.update(lambda tx: write_steps(tx, writes, self._clock.now()))
         for step in steps:
@@ -169,8 +164,10 @@ class RoleManager:
                 await self._change(step)
             except ShoalError as error:
                 log.debug("cannot change the Raft members yet", extra={"reason": str(error)})
-                if isinstance(step, Promote):
-                    self._behind.add(step.id)
+                if isinstance(step, Promote | Remove):
+                    if step.id in self._refused:
+                        self._refused.clear()  # all were tried, so each gets another turn
+                    self._refused.add(step.id)
                 return LEARNER_S if isinstance(step, Promote) else RETRY_S
         return RETRY_S
 

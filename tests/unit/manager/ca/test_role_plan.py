@@ -95,6 +95,16 @@ def test_a_slow_learner_does_not_delay_the_next_promotion() -> None:
     assert plan(nodes, members, "ra", {"rb", "rc"}) == [Promote("rb")]
 
 
+def test_a_refused_removal_does_not_block_the_changes_that_make_it_possible() -> None:
+    nodes = [A, node("b", W, M, managing=True)]
+    members = [member("a"), member("b"), member("c")]
+    assert plan([*nodes, node("c", W, M, managing=True)], members, "ra", {"rb"}) == [Remove("rc")]
+    nodes += [node("c", M, M, managing=True), node("d", M, M, managing=True)]
+    members.append(member("d", learner=True))
+    assert plan(nodes, members, "ra", {"rb"}) == [Promote("rd")]
+    assert plan(nodes, members, "ra", {"rb", "rd"}) == [Remove("rb")]
+
+
 def test_removed_nodes_are_forgotten_after_their_certificates_expired() -> None:
     """Until then, the cluster refuses their certificates."""
     now, hour = dt.datetime(2026, 1, 1, tzinfo=dt.UTC), dt.timedelta(hours=1)
