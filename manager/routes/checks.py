@@ -135,12 +135,18 @@ def _check_options(view: View, service: Service) -> None:
 
 
 def check_new_secret(view: View, secret: Secret) -> None:
-    """Raise Invalid if `secret`, which was just stored, spoils the password of a route."""
+    """Raise Invalid if `secret`, just stored, spoils the password or certificate of a route."""
+    stack = secret.spec.labels.get(extension_labels.STACK)
     for service in view.find(Service, routed=True):
         name = service.spec.labels.get(extension_labels.ROUTE_PASSWORD, "").strip()
         found = named_secret(view, service, name) if not service.pending_delete else None
         if found is not None and found.id == secret.id:
             _check_password(service, found)
+        name = service.spec.labels.get(extension_labels.ROUTE_CERT, "").strip()
+        found = named_secret(view, service, name)
+        if found is not None and found.id == secret.id:
+            # The secret's own stack may change its hosts with it, and is checked after that.
+            _check_certificates(view, (one for one in routes_of(service) if one.stack != stack))
 
 
 def _check_password(service: Service, secret: Secret) -> None:
@@ -221,7 +227,7 @@ def _check_names(view: View, others: Iterable[ServiceRoute], own: Sequence[Servi
 def _check_certificates(view: View, own: Iterable[ServiceRoute]) -> None:
     read: dict[str, server_certificate.ServerCertificate] = {}
     for route in (route for route in own if route.cert):
-        what = f"label {extension_labels.ROUTE_CERT} of {route.service.spec.name}"
+        what = f"label {extension_labels.ROUTE_CERT} of {sight.name(route.service)}"
         secret = own_secret(view, route)
         if secret is None:
             raise Invalid(
@@ -235,7 +241,8 @@ def _check_certificates(view: View, own: Iterable[ServiceRoute]) -> None:
         read[secret.id] = found
         if not found.covers(route.host):
             names = ", ".join(found.names[:5]) or "no host"
-            raise Invalid(f"{what}: secret {secret.spec.name} is for {names}, not {route.host}")
+            host = route.host if sight.sees(route.service) else "its host"
+            raise Invalid(f"{what}: secret {secret.spec.name} is for {names}, not {host}")
 
 
 def _check_ports(view: View, services: Iterable[Service], *, has_routes: bool) -> None:

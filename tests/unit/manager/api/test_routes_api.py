@@ -146,6 +146,28 @@ async def test_a_password_in_use_cannot_be_spoiled_or_removed(world: World, data
         await world.api.secrets.remove("s_login")
 
 
+@pytest.mark.parametrize("data", [CHAIN, OTHER], ids=["no key", "another host"])
+async def test_a_certificate_cannot_be_spoiled_from_outside_the_stack(
+    world: World, data: bytes
+) -> None:
+    shared = StackSpec(name="s", secrets=(SecretSpec(name="s_tls", data=GOOD),))
+    await world.api.stacks.deploy(shared)
+    web = routed("t_web", "www.a.test:80", "s_tls")
+    await world.api.stacks.deploy(StackSpec(name="t", services=(web,)))
+    bad = SecretSpec(name="s_tls", data=data)
+    with pytest.raises(Invalid, match="of t_web: secret s_tls is"):
+        await world.api.stacks.deploy(replace(shared, secrets=(bad,)))
+    with pytest.raises(Invalid, match="of t_web: secret t_s_tls is"):
+        await world.api.secrets.create(replace(bad, name="t_s_tls"))
+
+
+async def test_a_stack_can_change_its_host_and_its_certificate_together(world: World) -> None:
+    for host, data in (("www.a.test", GOOD), ("b.test", OTHER)):
+        web, secret = routed("s_web", f"{host}:80", "tls"), SecretSpec(name="s_tls", data=data)
+        await world.api.stacks.deploy(StackSpec(name="s", services=(web,), secrets=(secret,)))
+    assert [route.host for route in all_routes(world.store.view())] == ["b.test"]
+
+
 async def test_a_wildcard_keeps_its_names_and_is_never_ordered(world: World) -> None:
     wide = with_options("s_wide", "a.test:80,*.a.test:80", redirect="www.a.test")
     await world.api.stacks.deploy(StackSpec(name="s", services=(wide, routed("s_x", "x.a.test:9"))))
