@@ -341,7 +341,8 @@ class Replay:
 
     def _add_snapshot(self, index: int, term: int) -> None:
         self.floor = (index, term)
-        self.entries = after_snapshot(self.entries, index, term)
+        # The entry that conflicts with the snapshot may be in a segment that was deleted.
+        self.entries.clear()
 
 
 def after_snapshot(entries: Sequence[Entry], index: int, term: int) -> list[Entry]:

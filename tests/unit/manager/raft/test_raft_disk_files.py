@@ -119,6 +119,12 @@ async def test_a_received_snapshot_replaces_a_log_that_differs(open_disk: Reopen
     assert stored.entries == tuple(entries(7, 8, term=3))
 
 
+async def test_replaced_entries_in_a_later_segment_stay_replaced(open_disk: Reopen) -> None:
+    writes = [(None, entries(index, index, size=SMALL // 2)) for index in (1, 2, 3)]
+    stored = await stored_after(open_disk, *writes, ("install", snapshot(2, term=3)))
+    assert stored.entries == ()
+
+
 async def test_parts_of_a_snapshot_can_be_read_until_it_is_replaced(open_disk: Reopen) -> None:
     disk = open_disk()
     await disk.load()
