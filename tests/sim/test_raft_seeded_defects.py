@@ -70,13 +70,13 @@ STORE: list[tuple[Defect, str]] = [
 ]
 # Seeds that found rare mistakes recently. The search begins there, and then tries all other seeds.
 FOUND = {
-    "two_votes_in_a_term": 53,
+    "two_votes_in_a_term": 61,
     "no_conflict_check": 25,
-    "old_append_cuts_off_newer_entries": 9,
-    "acknowledged_before_sync": 14,
+    "old_append_cuts_off_newer_entries": 100,
+    "acknowledged_before_sync": 98,
     "vote_for_a_shorter_log": 6,
     "snapshot_lacks_its_last_entry": 6,
-    "heartbeat_commits_missing_entries": 5,
+    "heartbeat_commits_missing_entries": 140,
     "wiped_member_keeps_its_id": 4,
     "refused_because_of_an_uncommitted_write": 44,
 }
