@@ -205,7 +205,8 @@ class Autoscaler:
         if found is None:
             self._since[service.id] = now  # the cool-down begins again with the next measurement
             return replicas, ""
-        most_down = self._highest_count(service.id, rule, found.down, now)
+        needed = found.up if found.up > replicas else found.down
+        most_down = self._highest_count(service.id, rule, needed, now)
         if found.up > replicas:
             if _changed_lately(service, now):
                 return replicas, ""

@@ -232,3 +232,17 @@ async def test_only_replicated_services_can_be_autoscaled(world: World) -> None:
     with pytest.raises(Invalid, match="for replicated services only"):
         await world.create(**settings)
     await world.create(cpus=0.5, labels=autoscale_labels(cpu="60%"))
+
+
+async def test_replicas_for_a_short_peak_stay_for_the_whole_cooldown(load: Load) -> None:
+    world = load.world
+    load.cpus = 1.0
+    web = await world.create(replicas=2, labels=autoscale_labels(cpu="0.5"))
+    await asyncio.sleep(400)
+    load.cpus = 3.0
+    await world.store.wait_until(lambda _: replicas(world, web) == 6)
+    load.cpus = 1.0
+    await asyncio.sleep(170)
+    assert replicas(world, web) == 6
+    await asyncio.sleep(40)
+    assert replicas(world, web) == 2
