@@ -146,6 +146,10 @@ def _may_stay(node: Node, task: Task, service: Service | None) -> bool:
         spec = task.spec
     else:
         spec = service.spec.task_template
+        # The orchestrator may not have begun the update yet, which replaces a few tasks at a time.
+        may_update = service.update_status is None and not service.spec.mode.is_job
+        if may_update and constraint.fits(constraints(task.spec), node):
+            return True
     return constraint.fits(constraints(spec), node)
 
 

@@ -4,6 +4,7 @@ from msgspec.structs import replace
 
 from common import generic_resources
 from common.model.node import Node
+from common.model.service import UpdateStatus
 from common.model.task import ResourceRequirements, Resources, Task, TaskState
 from manager.orchestrator.constraint_enforcer import ConstraintEnforcer, misplaced
 from tests.support import build
@@ -62,4 +63,18 @@ async def test_a_task_that_must_leave_its_node_shows_the_reason() -> None:
     assert gone is not None
     assert gone.desired_state is TaskState.SHUTDOWN
     assert gone.status.err == "assigned node no longer meets constraints"
+    await store.close()
+
+
+async def test_a_constraint_that_is_added_during_an_update_is_left_to_the_next_update() -> None:
+    store = memory_store()
+    service = replace(build.service(), update_status=UpdateStatus(state="updating"))
+    task = build.task(service, node="n1", state=TaskState.RUNNING)
+    await store.update(lambda tx: [tx.put(each) for each in (build.node("n1"), service, task)])
+    loops = Loops(store, ConstraintEnforcer())
+    await loops.settle()
+    changed = build.service(constraints=["node.id == n2"], spec_version=2)
+    await store.update(lambda tx: tx.put(changed))
+    await loops.settle()
+    assert [one.desired_state for one in store.view().all(Task)] == [TaskState.RUNNING]
     await store.close()
