@@ -204,4 +204,6 @@ def _with_fast_updates(service: Service, tasks: int) -> Service:
 def _fast(config: UpdateConfig | None, tasks: int) -> UpdateConfig:
     at_once = defaults.update_rules(config).parallelism
     wide = max(at_once, -(-tasks // STEPS)) if at_once else 0
-    return replace(config or UpdateConfig(), parallelism=wide, delay=0, monitor=0)
+    fast = replace(config or UpdateConfig(), parallelism=wide, delay=0, monitor=0)
+    # A rollback would remove the tasks that fit on no node, which the plan has to show.
+    return replace(fast, failure_action="pause") if fast.failure_action == "rollback" else fast

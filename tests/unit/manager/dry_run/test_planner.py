@@ -228,3 +228,18 @@ async def test_the_plan_has_the_tasks_that_follow_a_migration(full_world: World,
     assert [(step.action, step.reason) for step in held.steps] == 2 * [
         ("wait", "its update waits for service migrate, which does not exist")
     ]
+
+
+@pytest.mark.parametrize("order", ["stop-first", "start-first"])
+async def test_an_automatic_rollback_does_not_hide_that_tasks_fit_nowhere(
+    full_world: World, order: str
+) -> None:
+    update = UpdateConfig(parallelism=1, failure_action="rollback", order=order)
+    web = await full_world.create(replicas=2, update=update)
+    await full_world.all_running(web, 2)
+    web = full_world.services.get(web.id)
+    spec = replace(web.spec, task_template=build.task_spec(memory=999 * build.GIB))
+    write = await full_world.services.change(web.id, web.version.index, spec)
+    [step] = (await planner(full_world).plan(write)).steps
+    assert step.action == "wait"
+    assert "insufficient resources" in step.reason
