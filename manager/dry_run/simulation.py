@@ -54,7 +54,7 @@ class Simulation:
         # The orchestrator gets only events about simulated changes. So updates of other services
         # that are in progress are not simulated.
         self._loops: tuple[Loop, ...] = (
-            Orchestrator(ids),
+            orchestrator := Orchestrator(ids),
             ConstraintEnforcer(),
             HomeReconciler(),
             allocator := Allocator(),
@@ -62,7 +62,11 @@ class Simulation:
         )
         self._tasks: dict[str, None] = {}  # ids of tasks for which a node may have work to do
         self.services: dict[str, None] = {}  # ids of services whose tasks have changed
-        for _ in itertools.chain(allocator.restore(self.view), scheduler.restore(self.view)):
+        for _ in itertools.chain(
+            orchestrator.restore_dependencies(view),
+            allocator.restore(self.view),
+            scheduler.restore(self.view),
+        ):
             self._pause()
 
     @property

@@ -120,6 +120,10 @@ class Orchestrator:
             yield from for_each_in_chunks(view.all(Task), sort)
             yield from self._leave_out(view, tasks)
 
+    def restore_dependencies(self, view: View) -> Iterator[None]:
+        """Read only which services wait for which, for a dry run. No service becomes dirty."""
+        yield from for_each_in_chunks(view.all(Service), self._dependency_index.put)
+
     def _leave_out(self, view: View, tasks: Mapping[str, list[Task]]) -> Iterator[None]:
         """Skip the services whose tasks need no change.
 

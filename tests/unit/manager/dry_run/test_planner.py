@@ -243,3 +243,11 @@ async def test_an_automatic_rollback_does_not_hide_that_tasks_fit_nowhere(
     [step] = (await planner(full_world).plan(write)).steps
     assert step.action == "wait"
     assert "insufficient resources" in step.reason
+
+
+async def test_the_plan_of_a_drain_moves_a_task_after_the_one_it_needs(full_world: World) -> None:
+    db = await full_world.create("db")
+    web = await full_world.create(replicas=3, labels={DEPENDS_ON: "db"})
+    await full_world.all_running(web, 3)
+    plan = await plan_drain(full_world, full_world.tasks(db.id)[0].node_id)
+    assert [(s.service, s.action) for s in plan.steps] == [("db", "move"), ("web", "move")]

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from common.errors import Conflict, NotFound, ShoalError, Unavailable
 from common.ids import Ids
 from common.model.cluster import Cluster
+from common.model.extension_labels import DEPENDS_ON
 from common.model.mounts import Mount
 from common.model.node import Availability, EngineDescription, Node
 from common.model.service import Service, UpdateStatus
@@ -644,3 +645,11 @@ async def test_the_move_of_one_replica_names_the_shared_volume_that_stays(disks:
     old = disks.where(queue)[1]
     said = await disks.move("part-2", other(*disks.where(queue)))
     assert any(line.startswith(f"volume logs stays on {old} for the other") for line in said)
+
+
+async def test_a_move_is_refused_if_a_dependent_service_would_not_fit(disks: Disks) -> None:
+    to = other(*disks.where(await disks.create()))
+    await disks.create("app", labels={DEPENDS_ON: "db"}, memory=5 * build.GIB)
+    await disks.create("large", "own", memory=5 * build.GIB, constraints=[f"node.id=={to}"])
+    with pytest.raises(Conflict, match=f"service app cannot run on {to}"):
+        await disks.move("data", to)
