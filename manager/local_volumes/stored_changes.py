@@ -9,10 +9,10 @@ from common.errors import Conflict
 from common.model.node import Node
 from common.model.service import ReplicatedService, Service, ServiceMode, ServiceSpec
 from common.model.task import Task, TaskState
-from manager.local_volumes.changes import PLACING, Change, Move
+from manager.local_volumes.changes import COPYING, PLACING, Change, Move
 from manager.local_volumes.move_plan import check_constraints, rebind, uses_node
 from manager.store.view import Tx, View
-from manager.volume_rules import users
+from manager.volume_rules import changes, records, users
 
 
 def state_holder(change: Change) -> Service:
@@ -112,6 +112,17 @@ def proceed(tx: Tx, id: str, step: Change | None) -> None:
     """Store the next state of a move or restore; None ends it."""
     for service in held_by(tx, id):
         _store(tx, service, id, step)
+    if isinstance(step, Move) and step.state == COPYING:
+        _take_back(tx, step)
+
+
+def _take_back(tx: Tx, move: Move) -> None:
+    """Undo `commit_move` for a volume without services, whose copy could not be placed."""
+    if (source := tx.get(Node, move.source)) is None:
+        return
+    for name in move.names:
+        changes.relocate(tx, name, source, key=move.id, source=move.destination)
+        records.put(tx, records.without(records.get(tx, name), move.destination))
 
 
 def _store(tx: Tx, service: Service, id: str, step: Change | None) -> None:

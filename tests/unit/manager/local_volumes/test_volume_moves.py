@@ -39,6 +39,7 @@ from manager.local_volumes.prepared import Prepared
 from manager.local_volumes.volume_moves import VolumeMoves
 from manager.specs.task_dirty import constraints
 from manager.store.store import View
+from manager.volume_rules import records
 from tests.support import build
 from tests.support.fake_agents import until
 from tests.support.memory_proposer import LoopClock
@@ -653,3 +654,15 @@ async def test_a_move_is_refused_if_a_dependent_service_would_not_fit(disks: Dis
     await disks.create("large", "own", memory=5 * build.GIB, constraints=[f"node.id=={to}"])
     with pytest.raises(Conflict, match=f"service app cannot run on {to}"):
         await disks.move("data", to)
+
+
+async def test_an_unused_volume_keeps_its_home_if_its_copy_is_refused(disks: Disks) -> None:
+    db = await disks.create()
+    [home] = disks.where(db)
+    await disks.remove(db)
+    disks.refuses = lambda request: request.action == PLACE
+    assert "Nothing was moved" in (await disks.move("data", other(home)))[-1]
+    record = records.get(disks.world.store.view(), "data")
+    assert disks.where(await disks.create()) == [home]
+    assert not disks.stale
+    assert [copy.node_id for copy in records.existing(record)] == [home]
