@@ -81,7 +81,7 @@ class _OfMove:
     async def step(self, state: str) -> str | None:
         move, view, old = self._move, self._store.view(), name_of(self._prepared.source)
         if view.get(Node, move.destination) is None:
-            if state == PLACING and not self._prepared.users:
+            if state == PLACING and await self.take_back():
                 raise Conflict(f"node {move.destination} was removed")
             raise Stranded(
                 f"node {move.destination} was removed before the move was complete. The files are "
@@ -105,7 +105,8 @@ class _OfMove:
         stored_changes.proceed(tx, self._move.id, None)
 
     async def take_back(self) -> bool:
-        return not self._prepared.users  # otherwise, they are bound to the new node already
+        # Services are bound to the new node already, and of several volumes, some may be placed.
+        return not self._prepared.users and len(self._move.volumes) == 1
 
     def give_up(self, tx: Tx) -> list[str]:
         return []

@@ -7,27 +7,18 @@ from msgspec.structs import replace
 
 from common.errors import Conflict
 from common.model.node import Node
-from common.model.service import ReplicatedService, Service, ServiceMode, ServiceSpec
+from common.model.service import Service
 from common.model.task import Task, TaskState
 from manager.local_volumes.changes import COPYING, PLACING, Change, Move
 from manager.local_volumes.move_plan import check_constraints, rebind, uses_node
 from manager.store.view import Tx, View
 from manager.volume_rules import changes, records, users
+from manager.volume_rules.move_holder import holder_for
 
 
 def state_holder(change: Change) -> Service:
-    """Return a service without tasks, to store the state of `change` if no service uses the volume.
-
-    It is marked as removed, so that users do not see it.
-    """
-    return Service(
-        id=change.id,
-        spec=ServiceSpec(
-            name=f"move of volume {change.names[0]}",
-            mode=ServiceMode(replicated=ReplicatedService(replicas=0)),
-        ),
-        pending_delete=True,
-    )
+    """Return a hidden service, to store the state of `change` if no service uses the volume."""
+    return holder_for(change.stored())
 
 
 def hold(tx: Tx, services: Iterable[Service], change: Change) -> None:

@@ -22,6 +22,7 @@ from manager.orchestrator.reconcile_state import Key, Slot, is_active, is_unassi
 from manager.orchestrator.update import is_under_way
 from manager.specs import defaults
 from manager.store.store import Event, Tx, View
+from manager.volume_rules.move_holder import keep_move
 
 DELETIONS_PER_PASS = 500
 SERVICES_PER_PASS = 50
@@ -224,6 +225,8 @@ class Reaper:
             return  # a hidden service: it has the state of a volume's move, until that ends
         if not tx.has(Task, service_id=service_id):
             tx.delete(Service, service_id)
+            if service.volume_move is not None:
+                keep_move(tx, service.volume_move)
             self._look_at_networks = True
 
     def _reap_networks(self, tx: Tx) -> None:

@@ -666,3 +666,20 @@ async def test_an_unused_volume_keeps_its_home_if_its_copy_is_refused(disks: Dis
     assert disks.where(await disks.create()) == [home]
     assert not disks.stale
     assert [copy.node_id for copy in records.existing(record)] == [home]
+
+
+async def test_the_next_leader_finishes_a_move_whose_service_was_removed(moving: Moving) -> None:
+    moving.volumes.add("n1")
+    db, store = await moving.service(constraints=["node.id==n1"]), moving.world.store
+    moving.volumes.fails[PLACE] = "the disk is busy"
+    async with contextlib.aclosing(await moving.moves.move("data", "n3", background=True)) as steps:
+        while "the disk is busy" not in (await anext(steps)).step:
+            pass
+    await moving.world.services.remove(db.id)
+    await until(store, lambda view: view.get(Service, db.id) is None, "db is deleted")
+    await moving.end()
+    moving.volumes.fails.clear()
+    await moving.lead()
+    await until(store, lambda view: not view.count(Service), "the move has ended")
+    assert list(moving.volumes.on["n3"]) == ["data"]
+    assert list(moving.volumes.on["n1"]) == ["data.moved-to-n3"]
