@@ -25,7 +25,7 @@ from manager.local_volumes import changes, move_plan, outcomes, own_jobs, stored
 from manager.local_volumes.change_log import ChangeLog, replay
 from manager.local_volumes.changes import COPYING, PLACING, SETTING_ASIDE, Change
 from manager.local_volumes.completion import Completion, Stranded, completion_of
-from manager.local_volumes.move_checks import directory_notes
+from manager.local_volumes.move_checks import directory_notes, job_notes
 from manager.local_volumes.node_disks import NodeDisks
 from manager.local_volumes.prepared import Prepared, Progress
 from manager.store.store import Store, Tx, View
@@ -177,9 +177,12 @@ class ChangeRunner:
         is_new = prepared.work is not None
         first = f"stopping {prepared.stopped}" if prepared.users and is_new else ""
         run.log.add(Progress(id=id, step=first))
-        users = prepared.users if is_new else ()  # the user can still cancel
-        for note in directory_notes(users, prepared.source, prepared.destination):
-            run.log.add(Progress(step=note))
+        if is_new:  # the user can still cancel
+            for note in (
+                *directory_notes(prepared.users, prepared.source, prepared.destination),
+                *job_notes(self._store.view(), prepared.change, prepared.destination),
+            ):
+                run.log.add(Progress(step=note))
         lost = (
             f"the leader has changed during the {prepared.title}; to see what has become of it: "
             f"shoal volume wait {prepared.change.names[0]}"

@@ -17,8 +17,8 @@ from manager.local_volumes import move_plan, stored_changes
 from manager.local_volumes.changes import Change
 from manager.specs.local_volumes import NamedVolume, Scope, paths_of, volume_mounts, volumes_of
 from manager.store.view import Tx, View
-from manager.volume_rules import records
-from manager.volume_rules.nodes import name_of, to_type
+from manager.volume_rules import homes, records, users
+from manager.volume_rules.nodes import name_of, to_type, unmet
 
 
 async def check_place(
@@ -114,6 +114,24 @@ def directory_notes(services: Iterable[Service], old: Node, new: Node) -> Iterat
             yield (
                 f"{service.spec.name} starts without the files of {path.partition(':')[2]}, which "
                 f"stay on {name_of(old)}: bind mounts are not copied"
+            )
+
+
+def job_notes(view: View, change: Change, new: Node) -> Iterator[str]:
+    """Yield a note for each constraint or volume that keeps a job away from its moved files."""
+    names = change.names if change.source != new.id else ()
+    found = (one for name in names for one in users.services_of(view, name))
+    for job in {one.id: one for one in found if one.spec.mode.is_job}.values():
+        there = [at.volume for at in homes.locate_all(view, job, 1) if at.node_id == change.source]
+        if set(there).isdisjoint(names):
+            continue
+        own = job.spec.name
+        for text in unmet(new, job.spec.task_template):
+            yield f"job {own} cannot follow to {name_of(new)}: change its constraint {text}"
+        for name in (name for name in there if name not in names):
+            yield (
+                f"job {own} also needs volume {name}, which stays; before its next run: "
+                f"shoal volume move {name} {to_type(view, new.id)}"
             )
 
 

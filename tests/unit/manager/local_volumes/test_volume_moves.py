@@ -18,7 +18,7 @@ from common.model.cluster import Cluster
 from common.model.extension_labels import DEPENDS_ON
 from common.model.mounts import Mount
 from common.model.node import Availability, EngineDescription, Node
-from common.model.service import Service, UpdateStatus
+from common.model.service import ReplicatedJob, Service, ServiceMode, UpdateStatus
 from common.model.task import ContainerSpec, Task, TaskState
 from common.protocol.local_volumes import (
     DISCARD,
@@ -683,3 +683,22 @@ async def test_the_next_leader_finishes_a_move_whose_service_was_removed(moving:
     await until(store, lambda view: not view.count(Service), "the move has ended")
     assert list(moving.volumes.on["n3"]) == ["data"]
     assert list(moving.volumes.on["n1"]) == ["data.moved-to-n3"]
+
+
+async def test_a_move_says_what_keeps_a_job_from_following(disks: Disks) -> None:
+    [home] = disks.where(await disks.create())
+    mounts = tuple(Mount(source=name, target=f"/{name}") for name in ("data", "dumps"))
+    container = ContainerSpec(image="dump", mounts=mounts)
+    spec = build.service("dump", container_spec=container, constraints=[f"node.id=={home}"]).spec
+    mode = ServiceMode(replicated_job=ReplicatedJob())
+    job = await disks.world.services.create(replace(spec, mode=mode))
+    await disks.rest()
+    [task] = disks.world.tasks(job.id)
+    await disks.world.put(replace(task, status=replace(task.status, state=TaskState.COMPLETE)))
+    said = "\n".join(await disks.move("data", other(home)))
+    assert f"job dump cannot follow to {other(home)}: change its constraint node.id==" in said
+    assert f"shoal volume move dumps {other(home)}" in said
+    await disks.move("dumps", other(home))
+    await disks.update(job, constraints=[])
+    assert not disks.why(job)
+    assert not disks.stale
