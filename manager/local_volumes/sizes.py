@@ -39,16 +39,19 @@ async def measure(
     errors = dict.fromkeys(wanted, f"no answer within {ANSWER_S:g} s")
     places = asyncio.Semaphore(NODES_AT_ONCE)
 
+    async def ask_for(node_id: str, name: str) -> None:
+        reply = await asks.ask(node_id, VolumeRequest(request_id="", action=LIST, name=name))
+        found.update({(node_id, one.name): one for one in reply.volumes})
+
     async def ask(node_id: str, names: Collection[str]) -> None:
         try:
-            async with places:
+            # At the same time, because each answer may take most of ANSWER_S.
+            async with places, asyncio.TaskGroup() as questions:
                 for name in names if len(names) <= BY_NAME_MAX else ("",):
-                    request = VolumeRequest(request_id="", action=LIST, name=name)
-                    reply = await asks.ask(node_id, request)
-                    found.update({(node_id, one.name): one for one in reply.volumes})
+                    questions.create_task(ask_for(node_id, name))
             del errors[node_id]
-        except ShoalError as error:
-            errors[node_id] = describe(error)
+        except* ShoalError as failed:
+            errors[node_id] = describe(failed.exceptions[0])
 
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(ANSWER_S), asyncio.TaskGroup() as group:

@@ -360,3 +360,13 @@ async def test_a_list_of_10000_volumes_asks_each_node_once():
     found, warnings = await sizes.with_sizes(scales, copies.select(store.view(), {}))
     assert (len(found), sorted(scales.asked)) == (10_000, [(node, "") for node in NODES])
     assert warnings == ["m3 has not described its volumes: no answer within 15 s"]
+
+
+async def test_a_node_with_several_large_volumes_does_not_count_as_silent():
+    class Slow(Scales):
+        async def ask(self, node_id, request):
+            await asyncio.sleep(10)  # then a node stops measuring
+            return await super().ask(node_id, request)
+
+    found, errors = await sizes.measure(Slow(), {"m1": ["data", "data.before-restore"]})
+    assert (len(found), errors) == (2, {})
