@@ -157,7 +157,8 @@ def _host(
         memory=limits.memory_bytes,
         memory_swap=_memory_and_swap(resources),
         memory_swappiness=resources.memory_swappiness,
-        memory_reservation=reserved.memory_bytes,
+        # A service may reserve more than its limit, but the engine refuses that for a container.
+        memory_reservation=min(reserved.memory_bytes, limits.memory_bytes or reserved.memory_bytes),
         nano_cpus=limits.nano_cpus,
         pids_limit=limits.pids or None,
     )

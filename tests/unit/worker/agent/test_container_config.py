@@ -231,3 +231,11 @@ def test_cluster_volumes_are_mounted_from_the_plugins_directory() -> None:
         (each.path_on_host, each.path_in_container, each.cgroup_permissions)
         for each in host.devices or ()
     ] == [("/csi/b/published", "/v2", "r"), ("/csi/c/published", "/v3", "rw")]
+
+
+@pytest.mark.parametrize(("limit", "soft_limit"), [(0, 64), (32, 32), (128, 64)])
+def test_the_soft_memory_limit_never_exceeds_the_limit(limit: int, soft_limit: int) -> None:
+    resources = ResourceRequirements(
+        limits=Resources(memory_bytes=limit), reservations=Resources(memory_bytes=64)
+    )
+    assert plan(task(resources=resources), NODE).body.host_config.memory_reservation == soft_limit
