@@ -128,6 +128,8 @@ class Worker:
         cluster's networks. Raises Unavailable at the end if a container could not be removed or
         disconnected.
         """
+        stops = [self.engine.stop(one.id) for one in self.engine.list(all=True) if one.task]
+        await asyncio.gather(*stops, return_exceptions=True)  # the removal kills what still runs
         failed = []
         for container in self.engine.list(all=True):
             try:

@@ -39,8 +39,10 @@ async def leave_cluster(swarm: Swarm, force: bool) -> None:
         # still in the cluster, and the user can repeat the command.
         try:
             await swarm.forget()
-        finally:
+        except Exception:  # not a cancellation, after which tasks may still run
             await swarm.end_membership()
+            raise
+        await swarm.end_membership()
         log.info("left the cluster")
 
 

@@ -255,7 +255,8 @@ def leave(client: Client, force: bool) -> None:
     with contextlib.suppress(ApiError):  # a node has to be able to leave a broken cluster
         if client.get("/info")["Swarm"]["LocalNodeState"] != "inactive":
             warn_leaving(client)
-    client.post("/swarm/leave", force=force)
+    # The answer waits for the stop grace periods of the tasks.
+    client.call("POST", "/swarm/leave", query={"force": force}, patient=True)
     click.echo("Node left the swarm.")
 
 

@@ -21,6 +21,7 @@ class Machine:
         # container id -> the task that it belongs to
         self.containers = {"mine": "", "task-1": "task-1", "task-2": "task-2"}
         self.volumes_too: list[bool] = []
+        self.stopped: list[str] = []
         self.in_networks = True
         self.stuck = ""  # id of a container that cannot be removed
         self.disconnected: list[tuple[str, str]] = []
@@ -38,6 +39,12 @@ class Machine:
     async def disconnect(self, id: str, network: str) -> None:
         assert self.in_networks
         self.disconnected.append((id, network))
+
+    async def stop(self, id: str) -> None:
+        if id == self.stuck:
+            raise Unavailable("the shim does not answer")
+        if id in self.containers:
+            self.stopped.append(id)
 
     async def remove(self, id: str, *, force: bool, volumes: bool) -> None:
         assert force, "running ones too"
@@ -77,3 +84,11 @@ async def test_a_container_that_cannot_be_removed_does_not_keep_the_others(tmp_p
         await worker.forget_cluster()
     assert machine.containers == {"mine": "", "task-1": "task-1"}
     assert not machine.in_networks
+
+
+async def test_tasks_get_their_stop_signal_before_they_are_removed(tmp_path: Path) -> None:
+    config = DaemonConfig(state_dir=tmp_path, run_dir=tmp_path / "run")
+    worker, machine = Worker(config, SystemClock(), random.Random(1)), Machine()
+    worker.engine = worker.networks = machine  # type: ignore[assignment]
+    await worker.forget_cluster()
+    assert machine.stopped == ["task-1", "task-2"]

@@ -1,5 +1,6 @@
 """Tests whether the other nodes still admit the packets of a machine that has stopped."""
 
+import asyncio
 from pathlib import Path
 
 import pytest
@@ -24,3 +25,15 @@ async def test_only_a_machine_that_leaves_stops_being_a_peer(tmp_path: Path, lea
         assert node is not None
         placed = replace(node, index=2, status=replace(node.status, addr="192.0.2.2"))
         assert bool(node_entries(placed)) is not leaves
+
+
+async def test_a_leave_can_be_repeated_if_the_daemon_stops_before_the_tasks(tmp_path: Path) -> None:
+    async def interrupted() -> None:
+        raise asyncio.CancelledError
+
+    async with machines(tmp_path, 1) as (manager,):
+        await manager.init()
+        manager.swarm.forget = interrupted
+        with pytest.raises(asyncio.CancelledError):
+            await leave_cluster(manager.swarm, force=True)
+        assert manager.swarm.deps.files.has_log()
