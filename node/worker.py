@@ -141,6 +141,7 @@ class Worker:
         await self._forget_volumes()
         await self.networks.leave()
         self.images.managers = None
+        self.task_needs, self.route_counters = TaskNeeds, None
         await self.images.shared.clear()
         await run_in_thread_shielded(shutil.rmtree, self.agent_directory, ignore_errors=True)
         if failed:

@@ -12,6 +12,7 @@ from common.config import DaemonConfig
 from common.errors import NotFound, Unavailable
 from node.worker import Worker
 from worker.network.model import Attachment, Sandbox
+from worker.task_needs import TaskNeeds
 
 
 class Machine:
@@ -92,3 +93,12 @@ async def test_tasks_get_their_stop_signal_before_they_are_removed(tmp_path: Pat
     worker.engine = worker.networks = machine  # type: ignore[assignment]
     await worker.forget_cluster()
     assert machine.stopped == ["task-1", "task-2"]
+
+
+async def test_former_tasks_keep_no_image_from_being_pruned(tmp_path: Path) -> None:
+    config = DaemonConfig(state_dir=tmp_path, run_dir=tmp_path / "run")
+    worker = Worker(config, SystemClock(), random.Random(1))
+    worker.engine = worker.networks = Machine()  # type: ignore[assignment]
+    worker.task_needs = lambda: TaskNeeds(images=frozenset({"web:1"}))
+    await worker.forget_cluster()
+    assert not worker.task_needs().images
