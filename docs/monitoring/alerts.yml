@@ -41,7 +41,7 @@ groups:
           description: "More than half of the managers must be reachable to change anything: shoal node ls"
 
       - alert: ShoalNoLeader
-        expr: sum(swarm_manager_leader) == 0
+        expr: absent(swarm_manager_leader == 1)
         for: 1m
         labels: {severity: critical}
         annotations:

@@ -1,9 +1,11 @@
 """Tests the metrics for Prometheus."""
 
 import asyncio
+import json
 import re
 import shutil
 import subprocess
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -120,3 +122,22 @@ async def test_promtool_finds_no_error_in_the_metrics(daemon):
         if not re.match(r"(swarm|engine)_", line)  # these names come from Docker
     ]
     assert faults == []
+
+
+@pytest.mark.skipif(not shutil.which("promtool"), reason="promtool is missing: install prometheus")
+def test_the_alert_for_the_leader_also_fires_if_no_manager_runs(tmp_path):
+    """A manager that is locked, or whose disk is full, reports no metrics of the cluster."""
+    firing = 'count(ALERTS{alertname="ShoalNoLeader",alertstate="firing"}) or vector(0)'
+    tests = [
+        {
+            "interval": "1m",
+            "input_series": [{"series": "swarm_manager_leader", "values": leads}],
+            "promql_expr_test": [
+                {"expr": firing, "eval_time": "4m", "exp_samples": [{"labels": "{}", "value": n}]}
+            ],
+        }
+        for leads, n in (("1 1", 0), ("1 0", 1), ("1 stale", 1))
+    ]
+    rules, path = Path(__file__).parents[4] / "docs/monitoring/alerts.yml", tmp_path / "test.yml"
+    path.write_text(json.dumps({"rule_files": [str(rules)], "tests": tests}))
+    subprocess.run(["promtool", "test", "rules", path], check=True)
