@@ -46,7 +46,8 @@ class Collector:
             lambda: list(engine_metrics.machine_metrics(daemon.config.state_dir))
         ):
             yield metric
-        for metric in engine_metrics.container_metrics(await daemon.engine.statistics.usages()):
+        usages = await daemon.engine.statistics.usages()
+        for metric in engine_metrics.container_metrics(usages, daemon.engine):
             yield metric
         refused = await daemon.networks.refused_packets()
         for metric in engine_metrics.network_metrics(daemon.networks, refused):

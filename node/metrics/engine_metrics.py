@@ -136,11 +136,16 @@ _CONTAINER_METRICS: tuple[tuple[str, str, Callable[[ContainerUsage], float | Non
 )
 
 
-def container_metrics(usages: Sequence[ContainerUsage]) -> Iterator[Metric]:
+def container_metrics(usages: Sequence[ContainerUsage], engine: Engine) -> Iterator[Metric]:
     """Yield the CPU time, memory, network and disk traffic of each running container."""
-    named = [(_labels(one), one) for one in usages]
+    named = [(_labels(one.name, one.labels), one) for one in usages]
+    # The kill of a main process removes the cgroup, before a scrape can see its counter rise.
+    measured = {one.id for one in usages}
+    killed = [one for one in engine.list(all=True) if one.oom_killed and one.id not in measured]
     for name, help_text, value_of in _CONTAINER_METRICS:
         values = [(labels, value_of(one)) for labels, one in named]
+        if name == "oom_kills_total":
+            values += [(_labels(one.name, one.config.labels or {}), 1) for one in killed]
         yield Metric(
             f"shoal_container_{name}",
             help_text,
@@ -179,9 +184,9 @@ def network_metrics(networks: NetworkController, refused: int) -> Iterator[Metri
     )
 
 
-def _labels(one: ContainerUsage) -> Labels:
-    service = one.labels.get(_SERVICE, "")
-    return {"container": one.name} | ({"service": service} if service else {})
+def _labels(name: str, labels: Labels) -> Labels:
+    service = labels.get(_SERVICE, "")
+    return {"container": name} | ({"service": service} if service else {})
 
 
 def _state(state: str) -> str:

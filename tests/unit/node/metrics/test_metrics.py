@@ -12,6 +12,7 @@ import pytest
 from aiohttp import ClientSession
 
 from common.histogram import Histogram
+from common.model.container import ContainerCreate
 from common.model.task import TaskState
 from node.listeners.strangers import connections_max
 from node.metrics.collector import Collector, serving
@@ -141,3 +142,12 @@ def test_the_alert_for_the_leader_also_fires_if_no_manager_runs(tmp_path):
     rules, path = Path(__file__).parents[4] / "docs/monitoring/alerts.yml", tmp_path / "test.yml"
     path.write_text(json.dumps({"rule_files": [str(rules)], "tests": tests}))
     subprocess.run(["promtool", "test", "rules", path], check=True)
+
+
+async def test_a_container_that_ended_for_lack_of_memory_reports_the_kill(daemon):
+    ref = await daemon.engine.create(ContainerCreate(image="web", cmd=("db",)), "db")
+    name, state = 'shoal_container_oom_kills_total{container="db"}', daemon.engine.find(ref).current
+    state.status = "exited"
+    assert name not in values(await Collector(daemon).text())
+    state.oom_killed = True
+    assert values(await Collector(daemon).text())[name] == 1
