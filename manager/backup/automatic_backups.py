@@ -62,6 +62,7 @@ class AutomaticBackups:
         view = self._manager.store.view()
         interval = interval_of(view)
         if interval is None:
+            self.checked_at = None  # or the metric of its age would grow until it causes an alert
             return LOOK_S
         key = next((cluster.backup_key for cluster in view.find(Cluster)), "")
         if self.checked_at is None:

@@ -240,3 +240,14 @@ def test_the_names_of_backups_contain_their_time() -> None:
     assert time_of("notes.txt") is None
     names = [name_of(START + day * DAY) for day in range(9)]
     assert oldest_first([*names[::-1], "notes.txt"], START + 9 * DAY) == names
+
+
+async def test_backups_that_were_turned_off_report_no_age(tmp_path: Path) -> None:
+    world = await World.make(tmp_path)
+    await world.new_key()
+    await world.copies.create_if_due()
+    (cluster,) = world.store.view().find(Cluster)
+    off = replace(cluster, spec=replace(cluster.spec, labels={}))
+    await world.store.update(lambda tx: tx.put(off))
+    await world.copies.create_if_due()
+    assert world.copies.checked_at is None
