@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from common.errors import Unavailable
 from common.fd_ready import ready
@@ -360,3 +361,19 @@ async def test_health_checks_continue_after_a_daemon_restart(node: EngineNode) -
     engine = await node.restart(orderly=False)
     async with asyncio.timeout(10):
         await engine.wait_for(ref, lambda c: c.health == "healthy")
+
+
+async def test_a_container_keeps_its_cgroup_until_it_ends_if_the_parent_changes(
+    node: EngineNode,
+) -> None:
+    ref, before = await started(node.engine, "sleep 100"), node.config
+    node.config = replace(before, cgroup_parent=f"{before.cgroup_parent}-new")
+    engine = await node.restart()
+    try:
+        assert [one.id for one in await engine.statistics.usages()] == [ref]
+    finally:
+        await engine.kill(ref)
+        await engine.start(ref)
+        cgroups.detect(str(before.cgroup_root)).discard_empty(before.cgroup_parent)
+    assert engine.freezer.cgroup(engine.find(ref)) == f"{node.config.cgroup_parent}/{ref}"
+    assert [one.id for one in await engine.statistics.usages()] == [ref]

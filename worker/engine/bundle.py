@@ -5,6 +5,9 @@ user namespaces and the namespaces of other containers. An exec must be confined
 the container's first process, so it gets its settings here, too.
 """
 
+import contextlib
+import json
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -143,7 +146,16 @@ class Bundles:
     def cgroup(self, container: Container) -> str:
         """Return the container's cgroup, as a path under the root of each cgroup hierarchy."""
         own = container.host_config.cgroup_parent.strip("/")
-        return f"{own or self.parent}/{container.id}"
+        return container.adopted_cgroup or f"{own or self.parent}/{container.id}"
+
+    def adopt_cgroups(self, running: Iterable[Container]) -> None:
+        """Read the cgroups of containers, as `cgroup_parent` may have changed. This blocks."""
+        for container in running:
+            with contextlib.suppress(OSError, ValueError, LookupError, TypeError):  # damaged
+                spec = json.loads((self._disk.directory(container.id) / CONFIG).read_bytes())
+                path = str(spec["linux"]["cgroupsPath"]).strip("/")
+                if path.endswith(f"/{container.id}"):
+                    container.adopted_cgroup = path
 
     @property
     def device_filter(self) -> bool:

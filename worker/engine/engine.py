@@ -235,6 +235,8 @@ class Engine:
         await run_in_thread_shielded(self._hierarchy.remove, trial)
         for record, state in await run_in_thread_shielded(self._disk.load):
             self._containers.adopt(record, state)
+        running = [one for one in self._containers if one.live and one.pid]
+        await run_in_thread_shielded(self._bundles.adopt_cgroups, running)
         await self.volumes.open()
         ended = await self._recovery.at_start()
         await run_in_thread_shielded(self._memory.keep, {c.id for c in self._containers})

@@ -282,6 +282,7 @@ class Lifecycle:
         current = container.current
         code = event.get("code")
         current.status, current.pid = "exited", 0
+        container.adopted_cgroup = ""
         current.exit_code = _STRAY_CODE if code is None else code
         if code is None:
             current.error = (

@@ -138,6 +138,7 @@ class Container:
         self.record = record
         self.current = state
         self.sandbox: Sandbox | None = None
+        self.adopted_cgroup = ""  # the cgroup in which an earlier daemon has started it
         self.health = ""  # "" (no health checks), starting, healthy or unhealthy
         self.failing_streak = 0
         self.probes: list[Probe] = []
