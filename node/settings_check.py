@@ -104,6 +104,8 @@ def _check_ports(wanted: list[_Port], before: list[_Port]) -> None:
                         f"{each.setting} and {other.setting} both use port {each.port}; choose "
                         "another port for one of them"
                     )
+            if each in before:  # the daemon waits for an address that is missing now
+                continue
             # Port 0 stands for any free port: then only the address is checked.
             port = 0 if any(each.overlaps(other) for other in before) else each.port
             try:

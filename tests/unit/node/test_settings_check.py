@@ -97,3 +97,9 @@ def test_the_state_directory_of_the_running_daemon_can_have_another_path(tmp_pat
     (tmp_path / "state").symlink_to("disk")
     with only_daemon(tmp_path / "state"):
         run(tmp_path, {"state_dir": tmp_path / "disk"}, {})
+
+
+def test_an_unchanged_address_that_is_missing_now_does_not_block_a_reload(tmp_path: Path) -> None:
+    """The daemon also starts with it, as it may belong to a VPN."""
+    late = {"metrics_addr": "192.0.2.7:9323"}
+    run(tmp_path, late | {"log_level": "debug"}, late)
