@@ -55,7 +55,7 @@ from node.listeners.leader_proxy import LEADER_WAIT_S, caller_header, forward
 from node.listeners.named_connection import serve_named
 from node.listeners.tls_transport import server_context
 from node.membership.local_state import LocalNodeState
-from node.settings_check import check
+from node.settings_check import check, check_same_directories
 from node.worker import Worker
 from worker.builder.build_service import Builds
 from worker.engine.engine import Engine
@@ -261,6 +261,8 @@ class Daemon:
 
         Addresses at which this daemon listens count as free.
         """
+        if self.engine.list():
+            await read_in_thread(check_same_directories, new, self.config)
         member = self.swarm.member
         await run_in_process(
             check,

@@ -3,6 +3,7 @@
 import socket
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -10,6 +11,7 @@ import pytest
 
 from common.config import DaemonConfig
 from common.errors import Invalid
+from node.daemon import Daemon
 from node.daemon_directories import only_daemon
 from node.settings_check import check
 
@@ -103,3 +105,14 @@ def test_an_unchanged_address_that_is_missing_now_does_not_block_a_reload(tmp_pa
     """The daemon also starts with it, as it may belong to a VPN."""
     late = {"metrics_addr": "192.0.2.7:9323"}
     run(tmp_path, late | {"log_level": "debug"}, late)
+
+
+@pytest.mark.real_time  # the check runs in another process
+@pytest.mark.parametrize("setting", ["state_dir", "run_dir"])
+async def test_directories_cannot_change_while_containers_run(tmp_path: Path, setting: str) -> None:
+    old = DaemonConfig(state_dir=tmp_path / "state", run_dir=tmp_path / "run")
+    engine, swarm = SimpleNamespace(list=lambda: ["db"]), SimpleNamespace(member=None)
+    daemon: Any = SimpleNamespace(config=old, engine=engine, swarm=swarm, _unix=[])
+    new = msgspec.structs.replace(old, **{setting: tmp_path / "other"})
+    with pytest.raises(Invalid, match=f"{setting} = .* while containers run"):
+        await Daemon.check_settings(daemon, new)
