@@ -114,7 +114,8 @@ class Connection:
         if self._stream is None:
             async with asyncio.timeout(_CONNECT_S):
                 self._stream = await _stream(self._endpoint)
-            self._stream[1].transport.set_write_buffer_limits(0)
+            # TLS pauses when the buffer reaches the limit, which an empty one does if that is 0.
+            self._stream[1].transport.set_write_buffer_limits(1 if self._endpoint.tls else 0)
         reader, writer = self._stream
         async with asyncio.timeout(_SEND_S):
             writer.write(b"".join(packets))

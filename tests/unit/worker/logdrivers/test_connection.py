@@ -1,0 +1,50 @@
+"""Tests the connection to a log server, on the daemon's event loop."""
+
+import asyncio
+import contextlib
+import ssl
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+import uvloop
+
+from tests.support.certificates import Authority
+from worker.logdrivers.connection import Connection
+from worker.logdrivers.driver import TLS, Endpoint
+
+pytestmark = pytest.mark.real_time(loop=uvloop.new_event_loop)
+Clients = asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]]
+
+
+@contextlib.asynccontextmanager
+async def log_server(directory: Path, tls: bool) -> AsyncIterator[tuple[Connection, Clients]]:
+    files = Authority().issue(directory / "server", "x")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(files / "cert.pem", files / "key.pem")
+    clients = Clients()
+    server = await asyncio.start_server(
+        lambda *stream: clients.put_nowait(stream), "127.0.0.1", 0, ssl=context if tls else None
+    )
+    trust = TLS(str(files / "ca.pem")) if tls else None
+    endpoint = Endpoint("tcp", *server.sockets[0].getsockname(), tls=trust)
+    connection = Connection(endpoint, None, "web")
+    try:
+        async with asyncio.timeout(20):
+            yield connection, clients
+    finally:
+        await connection.close()
+        server.close()
+
+
+@pytest.mark.parametrize("tls", [False, True])
+async def test_one_connection_carries_many_deliveries(tmp_path: Path, tls: bool) -> None:
+    async with log_server(tmp_path, tls) as (connection, clients):
+        for number in range(5):
+            await connection.deliver([b"%d" % number])
+        reader, writer = await clients.get()
+        assert await reader.readexactly(5) == b"01234"
+        more = [bytes(16384)] * 500  # more than the kernel takes at once
+        for _ in range(2):
+            await asyncio.gather(connection.deliver(more), reader.readexactly(16384 * 500))
+        writer.close()
