@@ -117,6 +117,8 @@ class Connection:
             # TLS pauses when the buffer reaches the limit, which an empty one does if that is 0.
             self._stream[1].transport.set_write_buffer_limits(1 if self._endpoint.tls else 0)
         reader, writer = self._stream
+        if writer.is_closing():  # uvloop's `write` would raise RuntimeError
+            raise reader.exception() or ConnectionResetError("the server closed the connection")
         async with asyncio.timeout(_SEND_S):
             writer.write(b"".join(packets))
             await writer.drain()

@@ -2,7 +2,9 @@
 
 import asyncio
 import contextlib
+import socket
 import ssl
+import struct
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -47,4 +49,23 @@ async def test_one_connection_carries_many_deliveries(tmp_path: Path, tls: bool)
         more = [bytes(16384)] * 500  # more than the kernel takes at once
         for _ in range(2):
             await asyncio.gather(connection.deliver(more), reader.readexactly(16384 * 500))
+        writer.close()
+
+
+@pytest.mark.parametrize("tls", [False, True])
+async def test_lines_are_sent_after_the_server_has_reset_the_connection(
+    tmp_path: Path, tls: bool
+) -> None:
+    async with log_server(tmp_path, tls) as (connection, clients):
+        await connection.deliver([b"a"])
+        _, writer = await clients.get()
+        reset = (socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        writer.get_extra_info("socket").setsockopt(*reset)
+        writer.transport.abort()
+        assert connection._stream is not None
+        with contextlib.suppress(OSError):
+            await connection._stream[1].wait_closed()
+        await connection.deliver([b"b"])
+        reader, writer = await clients.get()
+        assert await reader.readexactly(1) == b"b"
         writer.close()
