@@ -111,8 +111,11 @@ def _cut(line: Begun, data: bytes) -> tuple[list[Message], Begun]:
     while len(data) > LONGEST:
         parts += 1
         part = Part(_part_id(line), parts, last=False)
-        found.append(Message(line.stream, line.time_ns, data[:LONGEST], part))
-        data = data[LONGEST:]
+        # Keep a UTF-8 character whole, because some drivers decode each part by itself.
+        starts = (at for at in range(LONGEST, LONGEST - 4, -1) if data[at] & 0xC0 != 0x80)
+        end = next(starts, LONGEST)
+        found.append(Message(line.stream, line.time_ns, data[:end], part))
+        data = data[end:]
     return found, Begun(line.stream, line.time_ns, data, parts)
 
 

@@ -230,3 +230,10 @@ def test_long_lines_are_split_in_the_same_way_after_a_restart() -> None:
 def test_an_unknown_log_driver_option_is_an_invalid_request() -> None:
     with pytest.raises(Invalid):
         load("journald", {"x": "y"})
+
+
+@pytest.mark.parametrize("before", [1, 2, 3])
+def test_a_long_line_is_split_between_characters(before: int) -> None:
+    start, end = b"a" * (LONGEST - before), "\N{FISH}".encode()
+    frame = Frame(stream=STDOUT, time_ns=NOW, data=start + end + b"\n", end=0)
+    assert [message.text for message in Cutter().feed(frame)] == [start, end]
