@@ -117,7 +117,8 @@ def added(index: Index, record: Record, names: Sequence[Reference]) -> Index:
     """
     old = index.images.get(record.id)
     if old is not None:
-        together = tuple(dict.fromkeys((*old.manifests, *record.manifests)))
+        # A repeated digest moves to the end, because a push sends the last index.
+        together = tuple(dict.fromkeys(reversed((*old.manifests, *record.manifests))))[::-1]
         tagged = max(old.tagged, record.tagged)
         pulled = old.pulled and record.pulled
         record = msgspec.structs.replace(

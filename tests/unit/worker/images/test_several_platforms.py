@@ -67,3 +67,10 @@ async def test_a_pull_for_another_platform_leaves_tasks_their_image(
     await images.pull("base:1")
     await images.pull("base:1", platform=OTHER)
     assert (images.get("base:1").id, images.get(pinned).id) == (other.id, own.id)
+
+
+async def test_a_tag_stands_for_the_platforms_of_the_last_build(images: Images) -> None:
+    own, first, second = [await imported(images, f"linux/{name}") for name in (OWN, OTHER, "mips")]
+    for other in (first, second, first):
+        await images.join([own, other], [parse("team/web:1")])
+        assert await images.tagged_platforms() == {own, other}
