@@ -263,7 +263,8 @@ class _Rejoined:
         if not self._head:
             return self._rest.read(size)
         data, self._head = self._head[:size], self._head[size:]
-        return data
+        # ISA-L refuses a gzip header with a checksum if it comes in two pieces.
+        return data + self._rest.read(size - len(data)) if len(data) < size else data
 
 
 def _unzstd(source: _Rejoined) -> Iterator[bytes]:

@@ -5,6 +5,7 @@ import gzip
 import io
 import lzma
 import tarfile
+import zlib
 from collections.abc import Callable
 from pathlib import Path
 
@@ -203,3 +204,9 @@ def test_a_tar_archive_without_its_end_marker_is_accepted(left: int) -> None:
     cut = tar_of(io.BytesIO(whole[: len(whole) - BLOCK + 2]))
     with cut, pytest.raises(tarfile.ReadError, match="unexpected end of data"):
         list(members(cut))
+
+
+def test_a_gzip_header_may_have_a_checksum() -> None:
+    head = b"\x1f\x8b\x08\x02" + bytes(6)
+    packed = head + zlib.crc32(head).to_bytes(4, "little")[:2] + gzip.compress(b"text")[10:]
+    assert b"".join(decompressed(io.BytesIO(packed))) == b"text"
