@@ -51,6 +51,7 @@ class Auditor:
         self._all_at = self._now() + _AUDIT_S
         # before this time, the kernel's notifications start no comparison with the endpoint table
         self._free_at = 0.0
+        self._worked_s = 0.0  # time of the current comparison, without waiting for its turns
         self._plan(_WATCH_S)
 
     def close(self) -> None:
@@ -74,14 +75,18 @@ class Auditor:
         return found
 
     async def _audit_part(self, part: Part) -> list[Drift]:
-        await self._repair()
-        found = await self._helper.run(self._machine.differences, part)
-        if found:
-            self._counts.note(found)
-            log.warning("repairing the network of this node: %s", summary(found))
-            self._machine.damaged = True
+        began = self._now()
+        try:
             await self._repair()
-        return found
+            found = await self._helper.run(self._machine.differences, part)
+            if found:
+                self._counts.note(found)
+                log.warning("repairing the network of this node: %s", summary(found))
+                self._machine.damaged = True
+                await self._repair()
+            return found
+        finally:
+            self._worked_s += self._now() - began
 
     async def _compare(self) -> None:
         """Compare the kernel with the endpoint table, and plan the next comparison.
@@ -90,7 +95,7 @@ class Auditor:
         is due. Otherwise, only the machine's network interfaces, settings and firewall rules are
         compared, and only if another program may have changed some of them.
         """
-        began = self._now()
+        began, self._worked_s = self._now(), 0.0
         is_time = began >= self._all_at
         try:
             if is_time:
@@ -103,7 +108,7 @@ class Auditor:
             if self._operations.opened:
                 log.warning("cannot check the networks of this node: %s", error)
         finally:
-            took_s = self._now() - began
+            took_s = self._worked_s
             self._free_at = began + _NOTIFIED_SHARE * took_s
             if is_time:
                 self._all_at = began + max(_AUDIT_S, _AUDIT_SHARE * took_s)

@@ -1,5 +1,6 @@
 """Tests that an error in one part of the network leaves no other part half done."""
 
+import asyncio
 import errno
 from pathlib import Path
 from typing import cast
@@ -69,3 +70,15 @@ async def test_a_sandbox_that_cannot_be_repaired_prevents_neither_joining_nor_le
         assert node.in_cluster != joined
         with pytest.raises(Unavailable):  # the damage is not forgotten
             await node.audit()
+
+
+async def test_a_slow_operation_does_not_postpone_later_repairs(
+    tmp_path: Path, kernel: FakeKernel
+) -> None:
+    async with running_node(kernel, tmp_path) as node:
+        await node._operations.run_in_turn(lambda: asyncio.sleep(50))  # in virtual time
+        await asyncio.sleep(1)
+        home = kernel.namespace(cast(int, node._namespace))
+        del home.tables["shoal0"]
+        await asyncio.sleep(30)
+        assert "shoal0" in home.tables
