@@ -281,3 +281,15 @@ async def test_sandboxes_of_an_older_daemon_keep_their_network(make_lab: MakeLab
     await lab.serve(new, "new")
     for asking, box in ((node.netns, old), (node.netns, new), (old.netns, new), (new.netns, old)):
         assert await ask(asking, box.node_address, 80) == {box.id: 1}
+
+
+async def test_the_other_end_of_the_parent_link_is_switched_on_again(make_lab: MakeLab) -> None:
+    lab = await make_lab(1)
+    (node,) = lab.nodes
+    box = await node.networks.open_sandbox(SandboxSpec(id="box"))
+    await lab.serve(box, "box")
+    lab.broken = True  # the test causes a difference on purpose
+    sh("ip", "-n", node.netns, "link", "set", "shoal0-port", "down")
+    await node.networks.audit()
+    assert "LOWER_UP" in sh("ip", "-n", node.netns, "link", "show", "shoal0-trunk")
+    assert await ask(node.netns, box.node_address, 80) == {"box": 1}

@@ -153,8 +153,10 @@ class NodeBridge:
         They are compared with the kernel's state.
         """
         gateways = (f"{gateway(subnet)}/{subnet.prefixlen}" for subnet in self.subnets)
+        # While the other end of their parent is down, macvlan links have no carrier.
+        port = (f"{self.name}-port",) if self.closed else ()
         return {
-            *(("up", name) for name in {self.link, self.bridge, *self.closed}),
+            *(("up", name) for name in {self.link, self.bridge, *self.closed, *port}),
             *(("address", self.link, address) for address in gateways),
         }
 
