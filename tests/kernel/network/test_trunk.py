@@ -293,3 +293,19 @@ async def test_the_other_end_of_the_parent_link_is_switched_on_again(make_lab: M
     await node.networks.audit()
     assert "LOWER_UP" in sh("ip", "-n", node.netns, "link", "show", "shoal0-trunk")
     assert await ask(node.netns, box.node_address, 80) == {"box": 1}
+
+
+async def test_a_repair_keeps_filtering_on_for_a_newer_bridge_of_another_program(
+    make_lab: MakeLab,
+) -> None:
+    lab = await make_lab(1)
+    (node,) = lab.nodes
+    sysctl = ("nsenter", f"--net=/run/netns/{node.netns}", "sysctl")
+    name = "net.bridge.bridge-nf-call-iptables"
+    assert sh(*sysctl, "-n", name).strip() == "0"
+    sh("ip", "-n", node.netns, "link", "add", "docker0", "type", "bridge")
+    sh(*sysctl, "-w", f"{name}=1")
+    lab.broken = True  # the test causes a difference on purpose
+    sh("ip", "-n", node.netns, "link", "set", "shoal0", "down")
+    await node.networks.audit()
+    assert sh(*sysctl, "-n", name).strip() == "1"

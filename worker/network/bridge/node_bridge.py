@@ -42,12 +42,10 @@ class NodeBridge:
         owner: str,
         name: str,
         settings: HostSettings,
-        alone: bool,
     ) -> None:
         self._home = home
         self._owner = owner
         self._settings = settings
-        self._alone = alone  # whether there is no other bridge in this network namespace
         self._trunk = MacvlanParent(home, machine, name)
         self.name = name
         self.bridge = f"{name}{_BRIDGE}"
@@ -61,7 +59,6 @@ class NodeBridge:
         Create missing interfaces.
         """
         links = {link.name: link for link in map(rtnl.parse_link, home.dump(rtnl.get_links()))}
-        bridges = [link for link in links.values() if link.kind == "bridge"]
         first = _first_name(owner)
         mine = next(
             (one for one in links.values() if one.alias == owner and one.name != first), None
@@ -77,11 +74,7 @@ class NodeBridge:
             # In an earlier release, the bridge itself was the node's interface, and had its name.
             if mine.kind == "bridge" and name == mine.name:
                 home.send(_rename(mine.index, f"{name}{_BRIDGE}"))
-        own = {first, name, f"{name}{_BRIDGE}"}
-        alone = all(one.name in own for one in bridges)
-        return cls(
-            home=home, machine=machine, owner=owner, name=name, settings=settings, alone=alone
-        )
+        return cls(home=home, machine=machine, owner=owner, name=name, settings=settings)
 
     @property
     def number(self) -> int:
@@ -127,7 +120,10 @@ class NodeBridge:
         # node.
         for name in self.closed:
             keep(f"net/ipv4/conf/{name}/forwarding", "0")
-        if self._alone:  # the owners of other bridges may need these sysctls
+        links = map(rtnl.parse_link, self._home.dump(rtnl.get_links()))
+        others = (one for one in links if one.kind == "bridge" and one.name != self.bridge)
+        # Other programs may need these sysctls for their bridges, and may start after this daemon.
+        if all(one.alias.startswith(f"{self._owner}#") for one in others):
             for name in ("iptables", "ip6tables"):
                 netns.try_sysctl(f"net.bridge.bridge-nf-call-{name}", "0")
         netns.try_sysctl("net.ipv4.neigh.default.gc_thresh3", "65536")
