@@ -257,3 +257,14 @@ async def test_a_fixed_address_leads_only_to_its_new_container(make_lab: MakeLab
     await box(lab, "new", fixed)
     await ask(left, address_on(client, "front"), 80)
     assert await ask(client.netns, "172.20.0.9", 80) == {"new": 1}
+
+
+async def test_the_gateway_of_an_open_bridge_keeps_its_containers_apart(make_lab: MakeLab) -> None:
+    lab = await make_lab(1)
+    options = {local_spec.GATEWAY_MODE: "nat-unprotected", local_spec.ICC: "false"}
+    await create_network(lab, "open", "172.23.0.0/24", options=options)
+    a, b = await box(lab, "a", "open"), await box(lab, "b", "open", ports=WEB)
+    for one, other in ((a, b), (b, a)):
+        route = ("ip", "route", "add", address_on(other, "open"), "via", "172.23.0.1")
+        sh("nsenter", f"--net={one.netns}", *route)
+    await reaches(a.netns, [f"{lab.nodes[0].address}:8080"], f"{address_on(b, 'open')}:80")

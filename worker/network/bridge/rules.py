@@ -117,8 +117,8 @@ def _chains(table: str, bridges: Sequence[BridgeRule], own: Sequence[str]) -> li
             found.append(nft.add_rule(table, sealed, drop))
         else:
             found.append(nft.add_rule(table, to, *translated, accept))
-        if bridge.is_open:  # open to other machines, but not to containers on other bridges
-            near = {*own, *(other.link for other in bridges)} - {bridge.link}
+        if bridge.is_open:  # open to other machines, but not to more containers of this one
+            near = {*own, *(other.link for other in bridges)}
             found += (nft.add_rule(table, to, *expr.incoming(link), drop) for link in sorted(near))
             found.append(nft.add_rule(table, to, accept))
         found.append(nft.add_rule(table, to, drop))
