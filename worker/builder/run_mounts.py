@@ -126,6 +126,8 @@ def directory_name(mount: Mount) -> str:
 
 def _make(path: Path, options: dict[str, str], content: Callable[[], Path] | None) -> None:
     """Create the directory of a cache mount if it does not exist. Raises Invalid."""
+    if path.is_symlink():  # older releases stored the link if the source was one
+        path.unlink()
     if path.exists():
         os.utime(path)  # the modification time shows the last use
         return
@@ -252,6 +254,9 @@ class RunMounts:
         return self._copied(root, source)
 
     def _copied(self, root: int, source: str) -> Path:
+        # The copy of a link would lead to files of this machine when it is mounted.
+        with opened(root, source) as found:
+            source = inner_path(root, found.fd)
         directory = self._workspace.new()
         with (directory / "packed").open("w+b") as file:
             tar_writer.pack(root, source, file, frozenset())

@@ -5,12 +5,16 @@ import contextlib
 import os
 import time
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
 from common.errors import Invalid
-from worker.builder.run_mounts import Caches, directory_name
-from worker.dockerfile.run_mount import Mount
+from common.model.container import HostConfig
+from worker.builder.run_mounts import Caches, RunMounts, directory_name
+from worker.builder.workspace import Workspace
+from worker.dockerfile.instructions import Command, Run
+from worker.dockerfile.run_mount import Mount, read_mount
 
 pytestmark = pytest.mark.real_time
 
@@ -99,3 +103,31 @@ async def test_cache_mounts_with_another_owner_or_mode_have_their_own_directory(
     assert found == [(7, 0, 0o755), (0, 8, 0o755), (0, 0, 0o700), (0, 0, 0o755)]
     assert await directory(mode="700", uid="0") == made[2]
     assert made[3].name == "mount-%2Fc"  # as in earlier releases, whose caches stay in use
+
+
+@pytest.mark.parametrize("kind", ["bind", "cache"])
+@pytest.mark.parametrize("is_absolute", [False, True])
+async def test_a_source_that_is_a_link_is_followed_inside_its_stage(
+    tmp_path: Path, kind: str, is_absolute: bool
+) -> None:
+    stage, outside = tmp_path / "stage", tmp_path / "outside"
+    inside = stage / outside.relative_to("/")
+    for directory, text in (outside, "of the node"), (inside, "of the stage"):
+        directory.mkdir(parents=True)
+        (directory / "file").write_text(text)
+    (stage / "current").symlink_to(outside if is_absolute else inside.relative_to(stage))
+    do = Run(Command(("true",)), (read_mount(f"type={kind},from=a,source=current,target=/m"),))
+    mounts = RunMounts(Workspace(tmp_path), Caches(tmp_path / "caches"), HostConfig(), {})
+    async with contextlib.AsyncExitStack() as stack:
+        root = os.open(stage, os.O_PATH)
+        stack.callback(os.close, root)
+        await mounts.read(do, AsyncMock(return_value=root), str, str)
+        (bound,) = (await mounts.host(stack)).mounts or ()
+        assert (Path(bound.source) / "file").read_text() == "of the stage"
+
+
+async def test_a_stored_cache_that_is_a_link_is_replaced(tmp_path: Path) -> None:
+    mount = Mount("cache", {"target": "/m", "uid": str(os.getuid()), "gid": str(os.getgid())})
+    (tmp_path / directory_name(mount)).symlink_to(tmp_path)
+    async with contextlib.AsyncExitStack() as stack:
+        assert os.listdir(await Caches(tmp_path).enter(mount, stack)) == []
