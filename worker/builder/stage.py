@@ -32,7 +32,7 @@ from worker.builder.run_mounts import SCRIPT, RunMounts
 from worker.builder.run_secrets import ask
 from worker.builder.ssh_agents import SshAgents
 from worker.builder.stage_output import StageOutput
-from worker.dockerfile import build_args, history_text, image_config, shell_lexer
+from worker.dockerfile import history_text, image_config, shell_lexer
 from worker.dockerfile.build_args import Scope
 from worker.dockerfile.instructions import Arg, Copy, Env, Label, Run, Text, parse
 from worker.dockerfile.parser import failure, read_one
@@ -175,11 +175,12 @@ class StageBuilder:
 
     async def _declare(self, step: Step) -> None:
         lines, scope = self._state.settings.get("Env") or (), self._scope
-        known = scope.variables(lines), build_args.pairs(lines)
-        pairs = await run_in_thread(partial(defaults, step, scope, *known, self._shared.escape))
+        known = scope.variables(lines)
+        pairs = await run_in_thread(partial(defaults, step, scope, known, self._shared.escape))
         self._scope = self._scope.declaring(pairs)
         told = " ".join(name if value is None else f"{name}={value}" for name, value in pairs)
-        shown = history_text.of_arguments([name for name, _ in pairs], self._scope.declared)
+        values = {name: scope.value(name, default) for name, default in pairs}
+        shown = history_text.of_arguments([name for name, _ in pairs], values)
         await self._commit(f"{_NOTHING} ARG {told}", shown)
 
     async def _set(self, step: Step) -> None:

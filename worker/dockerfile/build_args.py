@@ -37,10 +37,13 @@ class Scope(msgspec.Struct, frozen=True, kw_only=True):
 
     def declaring(self, pairs: Iterable[tuple[str, str | None]]) -> "Scope":
         """Return the scope after an ARG with these names and defaults."""
-        found = dict(self.declared)
+        found, new = dict(self.declared), set()
         for name, default in pairs:
-            found[name] = self.value(name, default)
-        new = {name for name, _ in pairs if found[name] is not None}
+            if (value := self.value(name, default)) is None:
+                found.setdefault(name, None)  # as in BuildKit, an earlier value stays
+            else:
+                found[name] = value
+                new.add(name)
         return msgspec.structs.replace(self, declared=found, replaced=self.replaced - new)
 
     def value(self, name: str, default: str | None) -> str | None:

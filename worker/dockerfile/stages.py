@@ -128,7 +128,7 @@ def _with_arguments(dockerfile: Dockerfile, scope: Scope) -> Scope:
     variables = shell_lexer.Variables({**scope.shared, **scope.arguments}, scope.budget)
     pairs: list[tuple[str, str | None]] = []
     for step in dockerfile.arguments:
-        pairs += defaults(step, scope, variables, {}, dockerfile.escape)
+        pairs += defaults(step, scope, variables, dockerfile.escape)
     return scope.declaring(pairs)
 
 
@@ -136,7 +136,6 @@ def defaults(
     step: Step,
     scope: Scope,
     variables: shell_lexer.Variables,
-    environment: Mapping[str, str],
     escape: str,
 ) -> list[tuple[str, str | None]]:
     """Return the names and expanded defaults of an ARG. Each can use those before it.
@@ -151,10 +150,6 @@ def defaults(
         pairs.append((name, default))
         if (value := scope.value(name, default)) is not None:
             variables[name] = value
-        elif name in environment:
-            variables[name] = environment[name]
-        else:
-            variables.pop(name, None)
     return pairs
 
 

@@ -96,3 +96,10 @@ def test_proxy_arguments_need_no_arg_instruction() -> None:
     scope = Scope(given={"HTTP_PROXY": "p"})
     assert scope.for_commands() == {"HTTP_PROXY": "p", "http_proxy": "p"}
     assert scope.variables(()) == {"HTTP_PROXY": "p"}
+
+
+def test_an_arg_without_a_value_keeps_the_earlier_value() -> None:
+    scope = Scope().declaring([("A", "1")])
+    assert scope.declaring([("A", None)]).for_commands() == {"A": "1"}
+    assert scope.replacing(["A"]).declaring([("A", None)]).variables(["A=env"]) == {"A": "env"}
+    assert planned("ARG A=1\nARG A B=$A\nFROM x:$A$B").stages[0].base == "x:11"
