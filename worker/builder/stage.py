@@ -248,6 +248,7 @@ class StageBuilder:
             target=self._filled(do.target),
             owner=self._filled(do.owner),
             mode=self._filled(do.mode),
+            checksum=self._filled(do.checksum),
             exclude=tuple(self._filled(text) for text in do.exclude),
             inline=documents,
         )

@@ -4,13 +4,16 @@ import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 from aiohttp import web
 from msgspec.structs import replace
 
 from common.clock import SystemClock
+from common.errors import Invalid
 from node.buildkit.frontend_attrs import asked
+from tests.kernel.builder.test_web import address
 from tests.kernel.images.test_faulty_registries import FaultyRegistry, faulty, images
 from tests.support.registry import TestImage, digest, index, layer
 from worker.agent.task_images import TaskImages
@@ -20,7 +23,7 @@ from worker.builder.request import Request
 from worker.images.image_service import Images
 from worker.images.store.manifest import platform
 
-__all__ = ["faulty", "images"]
+__all__ = ["address", "faulty", "images"]
 
 pytestmark = pytest.mark.root
 OWN, OTHER = platform().architecture, "s390x"
@@ -87,3 +90,14 @@ async def test_a_named_context_replaces_each_spelling_of_its_name(
     request = asked({f"context:{name}{given}": f"docker-image://{node.base}"})
     built = await node.build(replace(request, text=f"FROM {name}{used}"))
     assert node.images.record(built).layers == node.images.record(node.base).layers
+
+
+async def test_variables_are_expanded_in_the_checksum_of_add(
+    node: Node, tmp_path: Path, address: str
+) -> None:
+    (tmp_path / "file").write_bytes(b"1")
+    text = f"FROM {node.base}\nARG SUM\nADD --checksum=$SUM {address}/file /file"
+    request = Request(text=text, ask=Mock())
+    await node.build(replace(request, arguments={"SUM": digest(b"1")}))
+    with pytest.raises(Invalid, match="digest mismatch"):
+        await node.build(replace(request, arguments={"SUM": digest(b"2")}))
