@@ -46,6 +46,8 @@ def chosen(
     `root`: descriptor of the directory that has the files. `do`: the instruction, with its
     variables replaced by their values. `downloads`: one source for each URL. Raises Invalid.
     """
+    if do.checksum and (do.inline or not all(map(is_url, do.sources))):
+        raise Invalid("--checksum needs a URL as the source: check other files in a RUN")
     found: list[Source] = []
     downloaded = iter(downloads)
     try:

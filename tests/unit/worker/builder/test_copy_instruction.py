@@ -507,3 +507,8 @@ def test_a_download_that_is_unpacked_has_its_own_cache_entry() -> None:
     texts = ("ADD https://x/y.tar /", "ADD --unpack=true https://x/y.tar /")
     packed, unpacked = (copy_instruction.flags(parse(read_one(text), "\\")) for text in texts)
     assert packed != unpacked
+
+
+def test_a_checksum_for_a_local_file_is_refused(world: World) -> None:
+    with pytest.raises(Invalid, match="--checksum needs a URL"):
+        world.copy("ADD --checksum=sha256:00 a.txt /")
