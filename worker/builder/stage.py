@@ -309,7 +309,8 @@ class StageBuilder:
     async def _other(self, source: str) -> State:
         number = self._shared.stage_number(source, self._planned.stage.number)
         if number is None:
-            return await self._shared.image(source, self._planned.platform, self._output)
+            # As in BuildKit, the image is for the build's platform, not for that of this stage.
+            return await self._shared.image(source, "", self._output)
         return (await self._result(number)).state
 
     async def _write(self, do: Copy, found: list[copy_sources.Source], target: str) -> Layer | None:

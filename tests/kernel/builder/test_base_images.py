@@ -101,3 +101,9 @@ async def test_variables_are_expanded_in_the_checksum_of_add(
     await node.build(replace(request, arguments={"SUM": digest(b"1")}))
     with pytest.raises(Invalid, match="digest mismatch"):
         await node.build(replace(request, arguments={"SUM": digest(b"2")}))
+
+
+async def test_copy_takes_an_image_for_the_target_platform(node: Node) -> None:
+    text = f"FROM --platform=$BUILDPLATFORM {node.base}\nCOPY --from={node.base} /f /copy"
+    built = await node.build(Request(text=text, platform=OTHER))
+    assert (node.images.lower_dirs(built)[0] / "copy").read_text() == OTHER
