@@ -3,6 +3,7 @@
 import contextlib
 import datetime as dt
 import os
+import shlex
 import tarfile
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
@@ -356,7 +357,8 @@ class StageBuilder:
             mounts = self._shared.mounts()
             directory = partial(image_config.directory, now)
             await mounts.read(do, partial(self._root, stack=stack), self._filled, directory)
-            told = " ".join([f"|{len(shown)}", *shown, *line] if shown else line) + mounts.told
+            words = line if do.command.shell else [shlex.join(line)]
+            told = " ".join([f"|{len(shown)}", *shown, *words] if shown else words) + mounts.told
             script = run_instruction.script_of(do, line)
             # The history shows the path of a script, and not its text.
             shown_line = [*line[:-1], f"/dev/pipes/{do.heredocs[0].name}"] if script else line

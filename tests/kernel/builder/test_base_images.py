@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any, cast
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from aiohttp import web
@@ -20,6 +20,7 @@ from worker.agent.task_images import TaskImages
 from worker.background_tasks import BackgroundTasks
 from worker.builder.build import Builder
 from worker.builder.request import Request
+from worker.builder.stage import StageBuilder
 from worker.images.image_service import Images
 from worker.images.store.manifest import platform
 
@@ -107,3 +108,12 @@ async def test_copy_takes_an_image_for_the_target_platform(node: Node) -> None:
     text = f"FROM --platform=$BUILDPLATFORM {node.base}\nCOPY --from={node.base} /f /copy"
     built = await node.build(Request(text=text, platform=OTHER))
     assert (node.images.lower_dirs(built)[0] / "copy").read_text() == OTHER
+
+
+async def test_commands_that_are_split_differently_share_no_cached_result(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(StageBuilder, "_execute", execute := AsyncMock(return_value=None))
+    for words in '"a b"', '"a", "b"', '"a b"':
+        await node.build(Request(text=f'FROM {node.base}\nRUN ["mkdir", {words}]'))
+    assert execute.await_count == 2
