@@ -41,7 +41,8 @@ def full_command(run: Run, settings: dict[str, object]) -> list[str]:
     if not run.heredocs:
         return command_line(run.command, settings)
     text, first = run.command.words[0], run.heredocs[0]
-    if len(run.heredocs) == 1 and text.removeprefix("<<").lstrip("-").strip("\"'") == first.name:
+    name = text.removeprefix("<<").lstrip("- \t\\").strip("\"'")
+    if len(run.heredocs) == 1 and name == first.name:
         text = first.content
     else:
         text += "".join(f"\n{document.text}{document.name}" for document in run.heredocs)

@@ -182,7 +182,8 @@ def _line(number: int, text: str, source: Iterator[tuple[int, str]], escape: str
     assert match is not None
     name, (flags, rest) = match[1].upper(), _flags(match[2], escape)
     inner = rest.partition(" ")[0].upper() if name == "ONBUILD" else name
-    heredocs = _heredocs(number, rest, source, escape) if inner in _WITH_HEREDOCS else iter(())
+    words = shell_lexer.split(rest, escape) if inner in _WITH_HEREDOCS else []
+    heredocs = _heredocs(number, _as_for_shell(words) if inner == "RUN" else words, source)
     # Remove carriage returns from scripts. A shell would take them for a part of the last word in
     # each line.
     if inner == "RUN":
@@ -217,10 +218,22 @@ def _with_plain_ends(document: Heredoc) -> Heredoc:
     return msgspec.structs.replace(document, text=document.text.replace("\r\n", "\n"))
 
 
+def _as_for_shell(words: list[str]) -> Iterator[str]:
+    """Yield `words`, with `<< EOF` and `<<\\EOF` as `<<EOF`, except in arithmetic and comments."""
+    depth, rest = 0, iter(words)
+    for word in rest:
+        if not depth and re.fullmatch(r"\d*<<-?", word):
+            word += next(rest, "")
+        depth = max(0, depth + word.count("((") - word.count("))"))
+        yield word.replace("\\", "") if _HEREDOC.match(word) else word
+        if word.startswith("#"):
+            yield from rest
+
+
 def _heredocs(
-    number: int, rest: str, source: Iterator[tuple[int, str]], escape: str
+    number: int, words: Iterable[str], source: Iterator[tuple[int, str]]
 ) -> Iterator[Heredoc]:
-    for word in shell_lexer.split(rest, escape):
+    for word in words:
         match = _HEREDOC.match(word)
         if match is None:
             continue

@@ -27,6 +27,11 @@ SCRIPT = "#!/usr/bin/env python3\nprint(1)\n"
         (f"RUN <<EOF\n{SCRIPT}EOF", ["/bin/sh", "-c", SCRIPT], SCRIPT),
         ("RUN <<EOF\necho 1\nEOF", ["/bin/sh", "-c", "echo 1\n"], ""),
         (f"RUN cat <<EOF\n{SCRIPT}EOF", ["/bin/sh", "-c", f"cat <<EOF\n{SCRIPT}EOF"], ""),
+        ("RUN <<- 'EOF'\n\techo 1\nEOF", ["/bin/sh", "-c", "echo 1\n"], ""),
+        ("RUN cat >f << EOF\na\nEOF", ["/bin/sh", "-c", "cat >f << EOF\na\nEOF"], ""),
+        ("RUN cat <<\\EOF\n$a\nEOF", ["/bin/sh", "-c", "cat <<\\EOF\n$a\nEOF"], ""),
+        ("RUN echo $(( (1) << n ))", ["/bin/sh", "-c", "echo $(( (1) << n ))"], ""),
+        ("RUN true # << note", ["/bin/sh", "-c", "true # << note"], ""),
         ('RUN ["printf", "#!/bin/sh"]', ["printf", "#!/bin/sh"], ""),
     ],
 )
