@@ -22,7 +22,7 @@ _OPTIONS = {
         "target", "source", "from", "id", "sharing", "mode", "uid", "gid", "readonly", "readwrite",
     },
     "tmpfs": {"target", "size"},
-    "secret": {"target", "id", "required", "mode", "uid", "gid", "env"},
+    "secret": {"target", "id", "source", "readonly", "required", "mode", "uid", "gid", "env"},
     "ssh": {"target", "id", "required", "mode", "uid", "gid"},
 }  # fmt: skip
 _ALONE = {"readonly", "readwrite", "required"}  # options that can be given without a value
@@ -80,7 +80,9 @@ def _secret(options: dict[str, str]) -> dict[str, str]:
 
     With the option `env`, there is no default target, because the secret is passed as a variable.
     """
-    id = options.get("id") or posixpath.basename(options.get("target", ""))
+    if options.get("id") and options.get("source"):
+        raise ValueError("invalid mount of type 'secret': give id or source, not both")
+    id = options.get("id") or options.get("source") or posixpath.basename(options.get("target", ""))
     if not id:
         raise ValueError("invalid mount of type 'secret': id or target is required")
     file = {} if "env" in options else {"target": f"/run/secrets/{posixpath.basename(id)}"}

@@ -134,3 +134,11 @@ def test_copy_accepts_a_file_with_the_name_of_a_here_document() -> None:
     assert isinstance(copy, Copy)
     assert copy.sources == ("EOF",)
     assert [heredoc.content for heredoc in copy.inline] == ["text\n"]
+
+
+def test_a_secret_mount_may_name_its_source_and_be_read_only() -> None:
+    do = read("RUN --mount=type=secret,src=npm,target=/.npmrc,ro x")
+    assert isinstance(do, Run)
+    assert do.mounts[0].options["id"] == "npm"
+    with pytest.raises(Invalid, match="id or source, not both"):
+        read("RUN --mount=type=secret,src=a,id=b x")
