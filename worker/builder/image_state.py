@@ -20,7 +20,7 @@ from worker.images.store.manifest import platform as this_platform
 
 Config = dict[str, Any]
 _WRITES_FILES = re.compile(r"#\(nop\) (?:COPY|ADD|WORKDIR) ")
-_FILE_RULES = "5"  # Increase this number if these steps create other layers from the same files.
+_FILE_RULES = "6"  # Increase this number if these steps create other layers from the same files.
 _COMMENT = "buildkit.dockerfile.v0"  # tells other programs the format of `created_by`
 _STEP = "shoal.step"  # field in an image's history that identifies the build step, for --cache-from
 _OF_OTHERS = ("container", "container_config", "id", "parent", "docker_version")

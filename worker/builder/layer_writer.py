@@ -211,6 +211,8 @@ class LayerWriter:
         made = tarfile.TarInfo(path)
         for field in ("type", "mode", "uid", "gid", "mtime", "size", "devmajor", "devminor"):
             setattr(made, field, getattr(member, field))
+        if member.isreg():
+            made.type = tarfile.REGTYPE  # a sparse file is written with its holes filled
         made.linkname = member.linkname
         made.pax_headers = {k: v for k, v in member.pax_headers.items() if k.startswith(_XATTR)}
         if member.islnk():

@@ -512,3 +512,16 @@ def test_a_download_that_is_unpacked_has_its_own_cache_entry() -> None:
 def test_a_checksum_for_a_local_file_is_refused(world: World) -> None:
     with pytest.raises(Invalid, match="--checksum needs a URL"):
         world.copy("ADD --checksum=sha256:00 a.txt /")
+
+
+def test_add_keeps_the_content_of_sparse_files(world: World) -> None:
+    member = tarfile.TarInfo("sparse")
+    member.type, member.size = tarfile.GNUTYPE_SPARSE, 4
+    head = bytearray(member.tobuf(tarfile.GNU_FORMAT))
+    head[386:410] = b"%011o\0%011o\0" % (4096, 4)  # offset and size of the only piece
+    head[483:495] = b"%011o\0" % 4100  # size with the hole
+    head[148:156] = b" " * 8
+    head[148:155] = b"%06o\0" % sum(head)
+    (world.context / "a.tar").write_bytes(head + b"data".ljust(1536, b"\0"))
+    added = world.copy("ADD a.tar /")["sparse"]
+    assert (added.type, added.size) == (tarfile.REGTYPE, 4100)
