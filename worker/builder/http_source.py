@@ -7,7 +7,7 @@ import os
 from collections.abc import AsyncGenerator, AsyncIterator
 from pathlib import Path
 from typing import TYPE_CHECKING
-from urllib.parse import SplitResult, unquote, urlsplit
+from urllib.parse import SplitResult, quote, unquote, urljoin, urlsplit
 
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.config import Proxies
@@ -19,9 +19,11 @@ from worker.images.store.content_store import full_disk
 
 if TYPE_CHECKING:
     import aiohttp
+    from yarl import URL
 
 _NO_PROXIES = Proxies()
 _SILENT_S = 60.0  # maximum time in seconds without new data
+_MAX_REDIRECTS = 10
 _CHUNK = 1024 * 1024
 _ELSEWHERE = ("http://", "https://", "git://", "ssh://", "git@")
 
@@ -91,17 +93,45 @@ async def _answer(
 
     timeout = aiohttp.ClientTimeout(total=None, connect=_SILENT_S, sock_read=_SILENT_S)
     context = await read_in_thread(public_client_context)
-    proxy, headers = proxy_for(_parsed(url), proxies), {"Authorization": login} if login else {}
+    place = _exact(url)
     try:
-        async with (
-            aiohttp.ClientSession(timeout=timeout) as session,
-            session.get(url, ssl=context, proxy=proxy, headers=headers) as answer,
-        ):
-            if answer.status >= 400:
-                raise Invalid(f"failed to GET {url} with status {answer.status} {answer.reason}")
-            yield answer
+        async with aiohttp.ClientSession(timeout=timeout) as session:
+            # aiohttp itself would encode each new URL again, and keep the proxy of the first one.
+            for _ in range(_MAX_REDIRECTS + 1):
+                proxy = proxy_for(_parsed(str(place)), proxies)
+                headers = {"Authorization": login} if login and not place.user else {}
+                async with session.get(
+                    place, ssl=context, proxy=proxy, headers=headers, allow_redirects=False
+                ) as answer:
+                    if answer.status < 300:
+                        yield answer
+                        return
+                    if answer.status >= 400 or "Location" not in answer.headers:
+                        raise Invalid(
+                            f"failed to GET {url} with status {answer.status} {answer.reason}"
+                        )
+                    old, place = place, _exact(answer.headers["Location"], str(place))
+                if (place.scheme, place.host, place.port) != (old.scheme, old.host, old.port):
+                    login = ""
+                elif not place.user:
+                    place = place.with_user(old.user).with_password(old.password)
     except (aiohttp.ClientError, TimeoutError) as error:
         raise Unavailable(f"cannot download {url}: {describe(error)}") from error
+    raise Unavailable(f"cannot download {url}: more than {_MAX_REDIRECTS} redirects")
+
+
+def _exact(url: str, base: str = "") -> "URL":
+    """Return `url` with its escapes unchanged, as a signature may cover them. Raises Invalid."""
+    from yarl import URL
+
+    try:
+        parts = urlsplit(urljoin(base, url))
+        host = URL(f"{parts.scheme}://{parts.netloc}")
+        rest = parts.path + (f"?{parts.query}" if parts.query else "")
+        rest = quote(rest, safe="%/?:@!$&'()*+,;=[]", errors="surrogateescape")
+        return URL(str(host).rstrip("/") + rest, encoded=True)
+    except ValueError as error:
+        raise Invalid(f"{url[:200]}: {error}") from error
 
 
 def _parsed(url: str) -> SplitResult:

@@ -8,11 +8,15 @@ import tarfile
 import threading
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import zstandard
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 
-from common.errors import Invalid
+from common.errors import Invalid, Unavailable
+from worker.builder import http_source
 from worker.builder.context import Context, dockerfile
 from worker.builder.http_source import content
 from worker.builder.request import ClientWithLogins
@@ -62,3 +66,32 @@ async def test_a_build_context_can_be_a_downloaded_archive_or_dockerfile(
 
 async def print_nothing(_: str) -> None:
     pass
+
+
+async def test_each_url_of_a_download_is_sent_unchanged_with_its_own_login_and_proxy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    signed, seen = "?key=a%2Fb%3A%7E%2A", []
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        seen.append((request.raw_path, request.headers.get("Authorization")))
+        places = {"/a": f"/b c{signed}", "/b c": f"http://127.0.0.1:{other.port}/d{signed}"}
+        if place := (places | {"/circle": "/circle"}).get(request.path):
+            return web.Response(status=302, headers={"Location": place})
+        return web.Response(text="content")
+
+    monkeypatch.setattr(http_source, "proxy_for", proxy_for := Mock(return_value=None))
+    async with RawTestServer(answer) as first, RawTestServer(answer) as other:
+        start = f"http://127.0.0.1:{first.port}"
+        await http_source.download(f"{start}/a{signed}", tmp_path, "", "/", login="token")
+        assert seen == [
+            (f"/a{signed}", "token"),
+            (f"/b%20c{signed}", "token"),
+            (f"/d{signed}", None),
+        ]
+        assert proxy_for.call_args.args[0].port == other.port
+        with pytest.raises(Unavailable, match="redirects"):
+            await http_source.download(f"{start}/circle", tmp_path, "", "/")
+        await http_source.download(start.replace("//", "//u:p%40@") + "/e", tmp_path, "", "/")
+        assert seen[-1] == ("/e", "Basic dTpwQA==")
+    assert (tmp_path / "a").read_text() == "content"
