@@ -21,6 +21,7 @@ from worker.builder.request import BuildSession
 
 TOKEN = "GIT_AUTH_TOKEN"  # name of the client's secret with a token for private repositories
 _GIT = re.compile(r"(?:git://|github\.com/)\S+|https?://[^?#\s]+\.git(?:[?#]\S*)?")
+_GITHUB = "https://github.com/"
 _SSH = ("ssh://", "git@")
 _NO_PROXIES = Proxies()
 _SILENT_S = 60
@@ -186,9 +187,11 @@ async def environment(wanted: Repository, client: BuildSession) -> dict[str, str
         "LC_ALL": "C",
     }
     if login := await git_login(wanted.url, client):
+        # As in BuildKit, a token for GitHub is also for private submodules there.
+        scope = _GITHUB if wanted.url.startswith(_GITHUB) else wanted.url
         env |= {  # not in the command line, because other users could read the credentials there
             "GIT_CONFIG_COUNT": "1",
-            "GIT_CONFIG_KEY_0": f"http.{wanted.url}.extraHeader",
+            "GIT_CONFIG_KEY_0": f"http.{scope}.extraHeader",
             "GIT_CONFIG_VALUE_0": f"Authorization: {login}",
         }
     return env

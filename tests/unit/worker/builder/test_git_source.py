@@ -1,6 +1,7 @@
 """Tests which addresses lead to git repositories, and how the parts of an address are read."""
 
 import base64
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -115,3 +116,9 @@ async def test_login_secrets_are_chosen_by_the_name_of_the_server(
     assert await git_login("https://web.test:8080/a.git", Client()) == git
     assert await web_login("https://web.test:8080/a", Client()) == web
     assert await web_login("https://web.test/a", ClientWithLogins()) == ""
+
+
+async def test_the_login_for_github_also_applies_to_submodules_there() -> None:
+    client = AsyncMock(secret=AsyncMock(return_value=b"hidden"))
+    env = await environment(Repository("https://github.com/me/a.git"), client)
+    assert env["GIT_CONFIG_KEY_0"] == "http.https://github.com/.extraHeader"
