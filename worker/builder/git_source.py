@@ -22,6 +22,7 @@ from worker.builder.request import BuildSession
 TOKEN = "GIT_AUTH_TOKEN"  # name of the client's secret with a token for private repositories
 _GIT = re.compile(r"(?:git://|github\.com/)\S+|https?://[^?#\s]+\.git(?:[?#]\S*)?")
 _GITHUB = "https://github.com/"
+_KEEP_TAG = "--refmap=+refs/tags/*:refs/tags/*"  # for `git describe` in a RUN
 _SSH = ("ssh://", "git@")
 _NO_PROXIES = Proxies()
 _SILENT_S = 60
@@ -149,7 +150,7 @@ async def check_out(
     await git.run("remote", "add", "origin", wanted.url)
     ref = wanted.ref or "HEAD"
     try:
-        await git.run("fetch", "--quiet", "--depth=1", "origin", ref)
+        await git.run("fetch", "--quiet", "--depth=1", _KEEP_TAG, "origin", ref)
     except Unavailable as error:
         if not _ONLY_ALL.search(str(error)):
             raise
@@ -243,6 +244,7 @@ def _part(whole: Path, directory: str, keep_git: bool) -> Path:
 
     Without `keep_git`, remove the directory .git.
     """
+    whole.chmod(0o755)  # a RUN of any user may mount it
     if not keep_git:
         shutil.rmtree(whole / ".git")
     part = (whole / directory.strip("/")).resolve()

@@ -97,3 +97,13 @@ async def test_the_requested_branch_commit_or_directory_is_checked_out(tmp_path:
             await got(server.at("nothing"))
     with pytest.raises(Unavailable, match="git fetch"):
         await got(server.at())
+
+
+async def test_a_checkout_has_its_tag_and_can_be_read_by_all_users(tmp_path: Path) -> None:
+    (tmp_path / "repository").mkdir()
+    (into := tmp_path / "into").mkdir(mode=0o700)
+    server = Server(tmp_path / "repository")
+    server._git("tag", "v1")
+    async with server.running():
+        await check_out(server.at("v1").with_flags("", True), into, ClientWithLogins())
+    assert ((into / ".git/refs/tags/v1").exists(), into.stat().st_mode & 0o777) == (True, 0o755)
