@@ -113,9 +113,11 @@ def make_app(daemon: Backend, *, forwarded: bool = False) -> web.Application:
         RefusedRoutes(),
     ):
         for route in resource.routes():
-            handler = until_gone(route.handler) if route.endless else route.handler
+            handler = route.handler
             if route.on_leader:
                 handler = on_leader(daemon, handler, stale=route.stale)
+            if route.endless:
+                handler = until_gone(handler)
             handler = api_versions.reading(route.path, handler)
             handler = gate(daemon, route, handler)
             handler = identified(daemon, route, handler, forwarded=forwarded)

@@ -27,6 +27,8 @@ from node.listeners.tls_transport import TlsServerProtocol
 # Seconds that aiohttp gets to read a request after the client has stopped sending. If the request
 # is still incomplete then, the connection is closed.
 _BODY_S = 0.1
+# Set in a request that may take any time, and whose handler is cancelled if the client disconnects.
+IS_ENDLESS = web.RequestKey("is_endless", bool)
 
 
 class Connection(web.RequestHandler):

@@ -5,7 +5,7 @@ request that only reads is sent to the next leader. Any other request is sent ag
 leader cannot have changed anything: it did not receive the request, or it refused the request.
 
 A manager that receives a forwarded request never forwards it again. The leader must begin its
-answer within `ANSWER_S` seconds.
+answer within `ANSWER_S` seconds, unless the route is `endless`.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ from common.model.caller import current_caller
 from common.waiting import at_most
 from common.wire import rpc
 from common.wire.transports import abort
-from node.listeners.http_connection import is_disconnected
+from node.listeners.http_connection import IS_ENDLESS, is_disconnected
 
 FORWARDED_HEADER = "X-Shoal-Forwarded"  # marks a forwarded request, which is not forwarded again
 CALLER_HEADER = "X-Shoal-Caller"  # on a forwarded request: who has sent it, as JSON
@@ -141,7 +141,8 @@ async def _ask(
         host=MANAGER,
         attempt=attempt,
     )
-    async with race(ask, manager.wait_other_leader(leader), timeout_s=ANSWER_S) as (asking, losing):
+    limit_s = None if request.get(IS_ENDLESS) else ANSWER_S
+    async with race(ask, manager.wait_other_leader(leader), timeout_s=limit_s) as (asking, losing):
         if not asking.done():
             raise _Lost if losing.done() else _Silent
         answer = asking.result()

@@ -12,7 +12,7 @@ from aiohttp import web
 from common.wire.transports import abort
 from node.api.server import api_versions
 from node.api.server.route import Handler
-from node.listeners.http_connection import is_disconnected
+from node.listeners.http_connection import IS_ENDLESS, is_disconnected
 
 T = TypeVar("T")
 
@@ -58,6 +58,7 @@ def until_gone(handler: Handler) -> Handler:
     """
 
     async def serve(request: web.Request) -> web.StreamResponse:
+        request[IS_ENDLESS] = True
         loop = asyncio.get_running_loop()
         scope = asyncio.timeout(None)
         timer: asyncio.TimerHandle

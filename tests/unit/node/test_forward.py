@@ -1,7 +1,9 @@
 """Tests how another manager forwards the leader's answers."""
 
 import asyncio
+from collections.abc import AsyncIterator
 from functools import partial
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -13,8 +15,11 @@ from aiohttp.test_utils import TestServer, make_mocked_request
 from common.errors import Conflict, ProposalUncertain, Unavailable
 from common.wire.rpc import Attempt
 from common.wire.transports import abort
+from node.api.app import make_app
+from node.api.server import streaming
 from node.listeners import leader_proxy as forwarding
 from node.listeners.leader_proxy import NOT_LEADER, forward
+from tests.support.api_daemon import api_daemon
 
 pytestmark = pytest.mark.real_time
 
@@ -183,3 +188,57 @@ async def test_a_leader_that_does_not_answer_is_not_asked_again(
     with pytest.raises(Unavailable, match="m1:2377 does not answer"):
         await forward(cast(Any, client), cast(Any, manager), request)
     assert len(asked) == 1
+
+
+@pytest.fixture
+async def slow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Any]:
+    """The API of a follower whose leader answers only when `go` is set."""
+    found = SimpleNamespace(asked=asyncio.Event(), go=asyncio.Event(), ended=asyncio.Event())
+
+    async def ask(*_: object, attempt: Attempt, headers: object, **__: object) -> _Answer:
+        attempt.sent, found.headers = True, headers
+        found.asked.set()
+        try:
+            await found.go.wait()
+        finally:
+            found.ended.set()
+        return _Answer({})
+
+    daemon: Any
+    async with api_daemon(tmp_path, monkeypatch) as daemon:
+        manager = daemon.manager
+        manager.is_leader, manager.leader_address = False, "m1:2377"
+        manager.wait_other_leader = lambda _: asyncio.Event().wait()
+        daemon.forward = partial(forward, cast(Any, SimpleNamespace(request=ask)), manager)
+        # Unlike the daemon's server, TestServer cancels the handler of a client that has left.
+        runner = web.AppRunner(make_app(daemon))
+        await runner.setup()
+        await web.TCPSite(runner, "127.0.0.1", 0).start()
+        async with aiohttp.ClientSession(f"http://127.0.0.1:{runner.addresses[0][1]}") as session:
+            found.restore = partial(session.post, "/shoal/backups/restore?name=db&background=1")
+            yield found
+        found.go.set()
+        await runner.cleanup()
+
+
+async def test_the_leader_may_take_long_to_prepare_a_restore(
+    slow: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(forwarding, "ANSWER_S", 0)
+    asking = asyncio.get_running_loop().create_task(slow.restore())
+    await slow.asked.wait()
+    for _ in range(20):
+        await asyncio.sleep(0)
+    slow.go.set()
+    assert (await asking).status == 200
+
+
+async def test_the_leader_stops_preparing_a_restore_when_the_client_leaves(
+    slow: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(streaming, "CLIENT_CHECK_S", 0)
+    asking = asyncio.get_running_loop().create_task(slow.restore())
+    await slow.asked.wait()
+    asking.cancel()
+    async with asyncio.timeout(forwarding.ANSWER_S / 2):
+        await slow.ended.wait()
