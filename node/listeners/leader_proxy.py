@@ -128,8 +128,9 @@ async def _ask(
     Raises _Lost if this leader stops leading, _Silent if there is no answer within `ANSWER_S`
     seconds, _Refused if the manager does not lead, and ShoalError if the connection fails.
     """
+    dropped = {*_HOP_BY_HOP, "content-encoding"}  # aiohttp has decompressed `body`
     headers = {
-        name: value for name, value in request.headers.items() if name.lower() not in _HOP_BY_HOP
+        name: value for name, value in request.headers.items() if name.lower() not in dropped
     }
     headers |= {FORWARDED_HEADER: "1", **caller_header()}
     ask = client.request(

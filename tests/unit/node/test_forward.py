@@ -242,3 +242,9 @@ async def test_the_leader_stops_preparing_a_restore_when_the_client_leaves(
     asking.cancel()
     async with asyncio.timeout(forwarding.ANSWER_S / 2):
         await slow.ended.wait()
+
+
+async def test_a_compressed_body_is_forwarded_as_a_plain_one(slow: Any) -> None:
+    slow.go.set()
+    await slow.restore(data=b"{}", compress="gzip")
+    assert "Content-Encoding" not in slow.headers
