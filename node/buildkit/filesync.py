@@ -5,11 +5,10 @@ position in this list. Then this module requests the files' contents by number. 
 requested together.
 """
 
-import contextlib
 import io
 import stat
 import tarfile
-from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 from urllib.parse import quote_plus
 
@@ -23,6 +22,7 @@ from worker.engine.filesystem.tar_writer import CAPABILITY
 STAT, ASK, DATA, END, ERROR = range(5)  # types of packets
 _AT_ONCE = 1 << 20  # highest total size of small files that are requested together, in bytes
 _FILES_AT_ONCE = 200  # highest number of files that are requested together
+_LINKS_MAX = 40  # symbolic links in one path, as in Linux
 
 # Bits of Go's os.FileMode, in addition to the permissions.
 _DIRECTORY, _LINK, _DEVICE, _PIPE, _SOCKET = 1 << 31, 1 << 27, 1 << 26, 1 << 25, 1 << 24
@@ -79,11 +79,32 @@ async def texts(session: Session, directory: str, names: Collection[str]) -> dic
     archive.seek(0)
     found = {}
     with tarfile.open(fileobj=archive) as tar:
-        for info in tar:
-            with contextlib.suppress(KeyError):  # a symbolic link to a missing file
-                if info.name in names and (file := tar.extractfile(info)) is not None:
-                    found[info.name] = file.read()
+        members = {info.name: info for info in tar}
+        for name in names:
+            info = _followed(members, name)
+            if info is not None and (file := tar.extractfile(info)) is not None:
+                found[name] = file.read()
     return found
+
+
+def _followed(members: Mapping[str, tarfile.TarInfo], path: str) -> tarfile.TarInfo | None:
+    """Return the member to which `path` leads, or None. tarfile follows no links to directories."""
+    done: list[str] = []
+    left, links = path.split("/"), 0
+    while left:
+        part = left.pop(0)
+        info = members.get("/".join([*done, part]))
+        if part == "..":
+            del done[-1:]
+        elif info is not None and (info.issym() or info.islnk()):
+            if (links := links + 1) > _LINKS_MAX:
+                return None
+            if info.islnk() or info.linkname.startswith("/"):
+                done.clear()
+            left[:0] = info.linkname.split("/")
+        elif part not in ("", "."):
+            done.append(part)
+    return members.get("/".join(done))
 
 
 def _listed(name: str, values: Collection[str]) -> list[tuple[str, str]]:

@@ -134,3 +134,21 @@ async def test_protocol_errors_of_the_client_are_reported(
     client._coming = [_packet(stat=_stat(path="file", size=1)), *packets]
     with pytest.raises(Invalid, match=why):
         await packed(client)
+
+
+@pytest.mark.parametrize(
+    ("link", "is_found"),
+    [("short/list", True), ("/a/b/list", True), ("short/../b/list", True), ("ignore", False)],
+)
+async def test_links_to_an_ignore_file_are_followed_within_the_directory(
+    link: str, is_found: bool
+) -> None:
+    listed = [
+        {"path": "a", "mode": DIRECTORY},
+        {"path": "a/b", "mode": DIRECTORY},
+        {"path": "a/b/list", "size": 4},
+        {"path": "ignore", "mode": LINK, "link": link},
+        {"path": "short", "mode": LINK, "link": "a/b"},
+    ]
+    found = await filesync.texts(Client(listed, {2: [b".env"]}), "context", ["ignore"])  # type: ignore[arg-type]
+    assert found == ({"ignore": b".env"} if is_found else {})
