@@ -108,8 +108,8 @@ def _followed(members: Mapping[str, tarfile.TarInfo], path: str) -> tarfile.TarI
 
 
 def _listed(name: str, values: Collection[str]) -> list[tuple[str, str]]:
-    """Encode values as gRPC metadata, which can only contain ASCII."""
-    if all(map(str.isascii, values)):
+    """Encode values as gRPC metadata, which can only contain printable ASCII."""
+    if all(value.isascii() and value.isprintable() for value in values):
         return [(name, value) for value in values]
     return [(name, quote_plus(value)) for value in values] + [(f"{name}-encoded", "1")]
 

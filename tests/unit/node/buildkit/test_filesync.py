@@ -152,3 +152,9 @@ async def test_links_to_an_ignore_file_are_followed_within_the_directory(
     ]
     found = await filesync.texts(Client(listed, {2: [b".env"]}), "context", ["ignore"])  # type: ignore[arg-type]
     assert found == ({"ignore": b".env"} if is_found else {})
+
+
+async def test_a_pattern_with_a_tab_is_encoded() -> None:
+    client = Client([], {})
+    await packed(client, "a\tb")
+    assert ("exclude-patterns", "a%09b") in client.metadata
