@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
-from typing import Any, Protocol
+from typing import Any, NoReturn, Protocol
 
 from aiohttp import web
 from grpclib.client import Channel, Stream, StreamStreamMethod, UnaryUnaryMethod
@@ -46,12 +46,18 @@ class Duplex(Protocol):
     async def send_message(self, message: dict[str, Any]) -> None: ...
 
 
+class _Channel(Channel):
+    async def _create_connection(self) -> NoReturn:
+        # After the end of the client's connection, grpclib would ask whoever has 127.0.0.1:50051.
+        raise ConnectionResetError
+
+
 class Session:
     """The session of one client. `methods` are the paths of the calls that the client answers."""
 
     def __init__(self, methods: Iterable[str]) -> None:
         self._methods = frozenset(map(str.lower, methods))
-        self._channel = Channel(codec=Codec(MESSAGE_MAX))  # type: ignore[arg-type]
+        self._channel = _Channel(codec=Codec(MESSAGE_MAX))  # type: ignore[arg-type]
         self.http2 = self._channel._protocol_factory()
 
     def begin(self) -> None:

@@ -1,11 +1,13 @@
 """Tests sessions with clients that do not follow the protocol."""
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import pytest
 from multidict import CIMultiDict
 
 from common.errors import Conflict, Unavailable
+from common.wire.build_session import SECRET
 from node.buildkit.session import Sessions, _Tunnel
 
 HEADERS = CIMultiDict({"X-Docker-Expose-Session-Uuid": "one"})
@@ -45,3 +47,14 @@ async def test_a_late_session_is_found_although_another_build_gave_up(
         begun()
         assert await waiting is session
     assert sessions._known == {}
+
+
+async def test_a_session_that_has_ended_connects_nowhere(monkeypatch: pytest.MonkeyPatch) -> None:
+    connect = AsyncMock(side_effect=ConnectionRefusedError)
+    monkeypatch.setattr(asyncio.get_running_loop(), "create_connection", connect)
+    with Sessions()._opening(HEADERS) as (session, begun):
+        session.http2.connection_made(_Tunnel())
+        begun()
+    with pytest.raises(Unavailable, match="has disconnected"):
+        await session.ask(SECRET, id="key")
+    connect.assert_not_called()
