@@ -21,7 +21,8 @@ _CACHED = " ---> Using cache\n"
 _TOLD = re.compile(
     r" ---> (Running in )?[0-9a-f]{12}\n| ---> \n|Removing intermediate container .*\n"
 )
-_KEPT = re.compile(r"Successfully (built|tagged) (.*)\n")
+_BUILT = re.compile(r"Successfully built ([0-9a-f]{12})\n")  # pip prints these words, too
+_TAGGED = re.compile(r"Successfully tagged (.*)\n")
 _EXPORT = "exporting to image"
 # Color codes that the classic builder puts around stderr output.
 _RED, _PLAIN = "\x1b[91m", "\x1b[0m"
@@ -103,10 +104,12 @@ class Progress:
             await self.begin(f"[{number}/{count}] {line}")
         elif text == _CACHED:
             self._vertex["cached"] = True
-        elif kept := _KEPT.fullmatch(text):
+        elif built := _BUILT.fullmatch(text):
             if self._vertex.get("name") != _EXPORT:
                 await self.begin(_EXPORT)
-            await self.log(f"{'writing image' if kept[1] == 'built' else 'naming to'} {kept[2]}\n")
+            await self.log(f"writing image {built[1]}\n")
+        elif self._vertex.get("name") == _EXPORT and (tagged := _TAGGED.fullmatch(text)):
+            await self.log(f"naming to {tagged[1]}\n")
         elif text and not _TOLD.fullmatch(text):
             await self.log(text)
         elif "id" in item and not item.get("status", _BEGINS).startswith(_BEGINS):

@@ -163,3 +163,13 @@ async def test_a_build_does_not_wait_for_a_client_that_reads_no_progress() -> No
     await progress.end()
     updates = [status async for status in progress.follow()]
     assert updates[-1]["logs"][0]["data"] == b"2999\n"
+
+
+@pytest.mark.parametrize("text", ["Successfully built psycopg2\n", "Successfully tagged v1\n"])
+async def test_the_output_of_a_command_does_not_end_its_step(text: str) -> None:
+    progress = Progress("a build", LoopClock())
+    await progress.begin("RUN pip install psycopg2 && false")
+    await progress.report({"stream": text})
+    await progress.end()
+    _, *rest = [status async for status in progress.follow()]
+    assert [[log["data"] for log in one.get("logs", ())] for one in rest] == [[text.encode()]]
