@@ -27,7 +27,7 @@ _IMAGE, _DIRECTORY = "docker-image://", "local:"
 GATEWAY = "192.0.0.8"
 # Attributes that `_check` accepts with any value. `asked` uses `filename` and `cache-imports`. The
 # others are ignored, because they do not change the image.
-_TOLD = {"filename", "cache-imports", "cmdline", "frontend.caps"}
+_TOLD = {"filename", "cache-imports", "cmdline", "frontend.caps", "multi-platform"}
 # Prefix of an attribute with the id of the session that offers a directory.
 _SHARED = "local-sessionid:"
 _TOLD_OF = ("sharedkey:", _SHARED, "vcs:")

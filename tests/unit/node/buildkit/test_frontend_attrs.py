@@ -173,3 +173,7 @@ async def test_the_output_of_a_command_does_not_end_its_step(text: str) -> None:
     await progress.end()
     _, *rest = [status async for status in progress.follow()]
     assert [[log["data"] for log in one.get("logs", ())] for one in rest] == [[text.encode()]]
+
+
+def test_the_argument_buildkit_multi_platform_has_no_effect() -> None:
+    assert frontend_attrs.asked({"multi-platform": "true"}) == frontend_attrs.asked({})
