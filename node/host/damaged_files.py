@@ -16,6 +16,7 @@ _PLACES = (
     "images/steps/*",
     "network/*/*",
     "swarm/*",
+    "swarm/raft/timeline",
     "usage-history",
     "volumes/*/*",
 )

@@ -12,6 +12,7 @@ def make_damaged_file(path):
 
 def test_info_names_each_damaged_file_of_the_daemon(tmp_path):
     places = ["volumes/data/volume.json", "images/index.json", "swarm/state.json", "agent/x.db"]
+    places.append("swarm/raft/timeline")
     aside = [make_damaged_file(tmp_path / place) for place in places]
     lines = damaged_files.warnings(tmp_path)
     assert len(lines) == len(aside)
