@@ -44,7 +44,12 @@ class Volumes:
 
     def list(self, filters: Filters) -> Sequence[ClusterVolume]:
         """Return the volumes that pass the filters. Raises Invalid for a wrong filter."""
-        return select(self._store.view().find(ClusterVolume), filters, _TESTS)
+        view = self._store.view()
+
+        def dangling(volume: ClusterVolume, value: str) -> bool:
+            return parse_bool("dangling", value) is not _is_needed(view, volume)
+
+        return select(view.find(ClusterVolume), filters, {**_TESTS, "dangling": dangling})
 
     def get(self, ref: str) -> ClusterVolume:
         """Return a volume. `ref` is its name, its id, or the beginning of its id.
@@ -185,11 +190,18 @@ def _in_use_by(view: View, volume: ClusterVolume) -> list[str]:
     return sorted(names | {f"task {task.name}" for task in cluster_volumes.users(view, volume)})
 
 
+def _is_needed(view: View, volume: ClusterVolume) -> bool:
+    """Whether a node has the volume, or a service names it or its group."""
+    group = f"{cluster_volumes.GROUP}{volume.spec.group}"
+    return bool(volume.publish_status) or any(
+        mount.source.lower() in (volume.name.lower(), group.lower())
+        for service in view.find(Service)
+        for mount in cluster_volumes.mounts(service.spec.task_template)
+    )
+
+
 _TESTS: dict[str, Test[ClusterVolume]] = {
     "name": lambda volume, value: name_matches(value, volume.name),
     "driver": lambda volume, value: volume.driver == value,
     "label": lambda volume, value: has_label(volume.labels, value),
-    "dangling": lambda volume, value: (
-        parse_bool("dangling", value) is not bool(volume.publish_status)
-    ),
 }

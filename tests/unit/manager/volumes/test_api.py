@@ -132,3 +132,14 @@ async def test_a_volume_in_use_can_only_be_removed_by_force(world: World) -> Non
     await world.api.services.remove("db")
     await world.api.volumes.remove("data")
     assert world.api.volumes.get("data").pending_delete
+
+
+async def test_volumes_of_services_without_tasks_are_not_dangling(world: World) -> None:
+    await world.put(
+        build.service("db", container_spec=build.with_volumes("DATA", "group:g")),
+        build.volume("data"),
+        replace(build.volume("rows"), spec=ClusterVolumeSpec(group="g")),
+        build.volume("junk"),
+    )
+    assert [one.name for one in world.api.volumes.list({"dangling": ["true"]})] == ["junk"]
+    assert len(world.api.volumes.list({"dangling": ["false"]})) == 2
