@@ -101,7 +101,7 @@ class Daemon:
         self._swarm: Swarm | None = None
         self._runner: web.AppRunner | None = None
         self._has_runner = asyncio.Event()
-        self.access = AccessPort(config, clock, self._serve_access)
+        self.access = AccessPort(config, clock, self._serve_access, self._worker.machine)
         self._halting = False  # whether to stop the containers when this daemon stops
         self._removing = False  # whether to remove the cluster's networks when this daemon stops
         self._unix: list[LastingSocket] = []  # the API's Unix sockets

@@ -11,6 +11,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 
 import msgspec
+from msgspec.structs import replace
 
 from common.errors import Invalid
 from common.host import port_holder
@@ -112,6 +113,11 @@ def listening(given: str, default_port: int, interfaces: Sequence[Interface]) ->
     if host in ("", "0.0.0.0"):
         return "0.0.0.0", port
     return advertised(host, port, interfaces, "listen address")
+
+
+def preferring(used: str, interfaces: Sequence[Interface]) -> list[Interface]:
+    """Return `interfaces` without the addresses beside `used`, such as a floating IP."""
+    return [replace(one, addresses=(used,)) if used in one.addresses else one for one in interfaces]
 
 
 def local_address(listen: str) -> str:

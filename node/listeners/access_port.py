@@ -22,7 +22,8 @@ from common.model.access import ROOT_ID, ROOT_NAME, Access, AccessRoot, Caller
 from common.model.caller import acting_as
 from common.to_process import run_in_process
 from common.wire.transports import abort
-from node.host.address import bind, listening, machine_interfaces
+from node.host.address import bind, join_address, listening, machine_interfaces, preferring
+from node.host.machine_watch import MachineWatch
 from node.listeners.api_sockets import TCP, tcp_address
 from node.listeners.client_limits import ADMIN, RESTRICTED, Allowance, Client, without_rights
 
@@ -45,25 +46,29 @@ Serve = Callable[[socket.socket, ssl.SSLContext], Awaitable[asyncio.Server]]
 class AccessPort:
     """`trouble` says why the port is not open although it is needed."""
 
-    def __init__(self, config: DaemonConfig, clock: Clock, serve: Serve) -> None:
+    def __init__(
+        self, config: DaemonConfig, clock: Clock, serve: Serve, machine: MachineWatch
+    ) -> None:
         self._config = config
         self._clock = clock
         self._serve = serve
+        self._machine = machine
         self._manager: Manager | None = None
         self._server: asyncio.Server | None = None
         self._context = _new_context()
-        self._served: tuple[bytes, frozenset[str]] | None = None  # the root, and clients' hosts
+        self._served: object = None  # all on which the open port and its certificate depend
         self._requests: dict[asyncio.Transport, str] = {}  # with their fingerprints
         self._opening = asyncio.Lock()
         self._retry_at = 0.0
-        self._listen = ""
+        self._listen: Callable[[], str] = str
         # That of the setting tlsverify, if any. It accepts accesses, too.
         self.own_context: ssl.SSLContext | None = None
         self.port = PORT
+        self.address = ""  # HOST:PORT at which `_server` listens
         self.trouble = ""
 
-    async def run(self, manager: "Manager", listen: str) -> None:
-        """Follow the store until cancelled. `listen` is the address of the cluster listener."""
+    async def run(self, manager: "Manager", listen: Callable[[], str]) -> None:
+        """Follow the store until cancelled. `listen` returns the cluster listener's address."""
         self._manager, self._listen = manager, listen
         try:
             async with asyncio.TaskGroup() as group:
@@ -156,7 +161,9 @@ class AccessPort:
                 self._close()
                 return
             hosts = frozenset(host for access in view.all(Access) for host in access.hosts)
-            if self._served == (root.certificate, hosts) or now < self._retry_at:
+            own = {one.addresses for one in self._machine.facts.interfaces if one.leads_out}
+            wanted = (root.certificate, hosts, own, self._listen(), self._manager.address)
+            if self._served == wanted or now < self._retry_at:
                 return
             try:
                 await self._open(root, hosts, self._manager.address)
@@ -164,9 +171,9 @@ class AccessPort:
                 text = f"certificates of `shoal access` do not work at this manager: {error}"
                 if text != self.trouble:
                     log.warning("%s", text)
-                self.trouble, self._retry_at = text, now + RETRY_S
+                self.trouble, self._served, self._retry_at = text, None, now + RETRY_S
             else:
-                self.trouble, self._served = "", (root.certificate, hosts)
+                self.trouble, self._served = "", wanted
 
     async def _open(self, root: AccessRoot, hosts: frozenset[str], address: str) -> None:
         # Imported here, because only managers need them.
@@ -174,8 +181,11 @@ class AccessPort:
         from manager.api.accesses import is_host
 
         config, interfaces = self._config, await read_in_thread(machine_interfaces)
-        given = config.access_addr or self._listen.rpartition(":")[0]
-        host, self.port = listening(given, PORT, interfaces)
+        given = config.access_addr or self._listen().rpartition(":")[0]
+        choices = preferring(self.address.rpartition(":")[0], interfaces)
+        host, self.port = listening(given, PORT, choices)
+        if self.address not in ("", join_address(host, self.port)):
+            self._close()
         if self.own_context is not None:
             self.own_context.load_verify_locations(cadata=root.certificate.decode())
             tcp = (one for one in config.api_hosts if one.startswith(TCP))
@@ -200,11 +210,13 @@ class AccessPort:
             self._context.load_verify_locations(cadata=root.certificate.decode())
             if self._server is None:
                 self._server = await self._serve(opened, self._context)
+                self.address = join_address(host, self.port)
             stack.pop_all()
 
     def _close(self) -> None:
         if self._server is not None:
             self._server.close()
+        self.address = ""
         self._server, self._served, self._context, self.trouble = None, None, _new_context(), ""
 
 

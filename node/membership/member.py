@@ -100,7 +100,7 @@ class MembershipDeps(msgspec.Struct, frozen=True, kw_only=True):
     # Sends the cluster's events to the clients that follow `docker events` on this node.
     relay: Callable[[Manager], Coroutine[Any, Any, None]]
     # Serves the certificates of `shoal access`, until cancelled. Gets the listen address.
-    serve_access: Callable[[Manager, str], Coroutine[Any, Any, None]]
+    serve_access: Callable[[Manager, Callable[[], str]], Coroutine[Any, Any, None]]
 
 
 class ClusterMembership:
@@ -430,7 +430,9 @@ class ClusterMembership:
                 group.create_task(deps.relay(manager), name="events"),
                 group.create_task(notices.run(), name="notices"),
                 group.create_task(self.copies.run(), name="backups"),
-                group.create_task(deps.serve_access(manager, self.state.listen), name="access"),
+                group.create_task(
+                    deps.serve_access(manager, lambda: self.state.listen), name="access"
+                ),
                 group.create_task(self.images.run(manager), name="shared images"),
                 group.create_task(self._services.sockets.run(manager.store), name="sockets"),
             ]

@@ -27,7 +27,7 @@ from msgspec.structs import replace
 from common.config import DaemonConfig
 from common.errors import Invalid
 from common.protocol.dispatcher import Manager
-from node.host.address import Interface, advertised, join_address, listening, split_port
+from node.host.address import Interface, advertised, join_address, listening, preferring, split_port
 from node.membership.addresses.asked_addresses import check_port, is_here
 from node.membership.credentials.identity import NodeIdentity
 
@@ -86,7 +86,7 @@ def listen_address(
     Raises Invalid if that is an interface, and it has no address now.
     """
     bound, port = split_port(state.listen, 1, "listen address")
-    choices = _preferring(bound, interfaces)
+    choices = preferring(bound, interfaces)
     if config.listen_addr:
         return join_address(*listening(config.listen_addr, config.listen_port, choices))
     given, is_same = state.listen_interface, bound == host_of(state.address)
@@ -142,7 +142,7 @@ def _advertised(
     host, port = split_port(state.address, config.listen_port, "advertise address")
     if config.advertise_addr or _is_interface(state.advertise):
         given = config.advertise_addr or host_of(state.advertise)
-        return advertised(given, port, _preferring(host, interfaces))
+        return advertised(given, port, preferring(host, interfaces))
     first = host_of(state.advertise or state.first_address)
     if is_here(first, interfaces):
         return first, port
@@ -151,11 +151,6 @@ def _advertised(
     if host_of(listen_address(state, config, interfaces)) == host:
         return host, port  # nothing would answer at another address
     return _successor(state, interfaces) or (host if state.advertise else towards_managers()), port
-
-
-def _preferring(used: str, interfaces: Sequence[Interface]) -> list[Interface]:
-    """Return `interfaces` without the addresses beside `used`, such as a floating IP."""
-    return [replace(one, addresses=(used,)) if used in one.addresses else one for one in interfaces]
 
 
 def _successor(state: NodeIdentity, interfaces: Sequence[Interface]) -> str:

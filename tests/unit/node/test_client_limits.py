@@ -51,7 +51,7 @@ class Port:
         self.runner = web.AppRunner(app, max_line_size=HEAD_LIMIT, max_field_size=HEAD_LIMIT)
         await self.runner.setup()
         self.stack.push_async_callback(self.runner.cleanup)
-        access = AccessPort(DaemonConfig(), SystemClock(), None)
+        access = AccessPort(DaemonConfig(), SystemClock(), None, None)
         view = SimpleNamespace(find=lambda _, fingerprint: self.accesses.get(fingerprint, ()))
         access._manager = SimpleNamespace(store=SimpleNamespace(view=lambda: view))
         own = settings(self.authority.issue(self.directory / "server", "daemon"))
