@@ -188,8 +188,8 @@ class AccessPort:
             self._close()
         if self.own_context is not None:
             self.own_context.load_verify_locations(cadata=root.certificate.decode())
-            tcp = (one for one in config.api_hosts if one.startswith(TCP))
-            if any(tcp_address(one, secure=True)[1] == self.port for one in tcp):
+            tcp = (tcp_address(one, secure=True) for one in config.api_hosts if one.startswith(TCP))
+            if any(at == host or "0.0.0.0" in (at, host) for at, port in tcp if port == self.port):
                 return
         remedy = "stop what uses it, or set access_addr in shoald.toml"
         with contextlib.ExitStack() as stack:

@@ -60,3 +60,11 @@ async def test_the_certificate_gets_an_address_that_comes_later(monkeypatch, set
     await machine.has("192.0.2.1", "192.0.2.9")
     assert "192.0.2.9" in machine.names
     assert machine.open == [bound]
+
+
+@pytest.mark.parametrize(("api", "bound"), [("127.0.0.1", ["192.0.2.1"]), ("0.0.0.0", [])])
+async def test_the_port_is_left_to_the_api_only_at_the_same_address(monkeypatch, api, bound):
+    machine = Machine(monkeypatch, access_addr="192.0.2.1", hosts=(f"tcp://{api}:2376",))
+    machine.port.own_context = Mock()
+    await machine.has("192.0.2.1")
+    assert machine.open == bound
