@@ -270,6 +270,7 @@ class Daemon:
             msgspec.to_builtins(self.config, enc_hook=str),
             [f"unix://{each.socket.getsockname()}" for each in self._unix],
             member.state.listen if member else "",
+            self.access.address,
         )
 
     def keep_sockets(self) -> None:

@@ -33,17 +33,21 @@ class _Port(NamedTuple):
 
 
 def check(
-    new: dict[str, Any], old: dict[str, Any], unix_sockets: list[str], cluster_listener: str
+    new: dict[str, Any],
+    old: dict[str, Any],
+    unix_sockets: list[str],
+    cluster_listener: str,
+    access_listener: str = "",
 ) -> None:
     """Raise Invalid if the daemon could not start with the settings `new`.
 
     The daemon still runs with the settings `old`. It listens at `unix_sockets` (unix://PATH) and,
-    if it is in a cluster, at `cluster_listener` (HOST:PORT, or "").
+    if it is in a cluster, at `cluster_listener` and `access_listener` (HOST:PORT, or "").
 
     Call this in a separate process, because it changes the umask for a moment.
     """
     try:
-        _check(load(None, new), load(None, old), unix_sockets, cluster_listener)
+        _check(load(None, new), load(None, old), unix_sockets, cluster_listener, access_listener)
     except ShoalError as error:
         raise Invalid(str(error)) from error
 
@@ -60,7 +64,11 @@ def check_same_directories(new: DaemonConfig, old: DaemonConfig) -> None:
 
 
 def _check(
-    new: DaemonConfig, old: DaemonConfig, unix_sockets: list[str], cluster_listener: str
+    new: DaemonConfig,
+    old: DaemonConfig,
+    unix_sockets: list[str],
+    cluster_listener: str,
+    access_listener: str,
 ) -> None:
     make_directories(new)
     if new.state_dir.resolve() != old.state_dir.resolve():
@@ -81,7 +89,13 @@ def _check(
     if cluster_listener and new.listen_addr and new.listen_addr != old.listen_addr:
         host, port = listening(new.listen_addr, new.listen_port, machine_interfaces())
         cluster_listener = f"{host}:{port}"
-    _check_ports(list(_ports(new, cluster_listener)), before)
+    wanted = list(_ports(new, cluster_listener))
+    if access_listener:
+        access = _Port("access_addr", *split_port(access_listener, 1, "access_addr"))
+        # With TLS, an address in `hosts` serves the certificates of `shoal access`, too.
+        if new.tlsverify and any(one.setting == "hosts" and one.overlaps(access) for one in wanted):
+            before.append(access)
+    _check_ports(wanted, before)
 
 
 def _real_path(host: str) -> str:

@@ -14,6 +14,8 @@ from common.errors import Invalid
 from node.daemon import Daemon
 from node.daemon_directories import only_daemon
 from node.settings_check import check
+from tests.support.certificates import Authority
+from tests.unit.node.test_api_tls import settings
 
 
 @pytest.fixture
@@ -23,13 +25,15 @@ def taken() -> Iterator[str]:
         yield f"127.0.0.1:{server.getsockname()[1]}"
 
 
-def run(directory: Path, new: dict[str, Any], old: dict[str, Any], listener: str = "") -> None:
+def run(
+    directory: Path, new: dict[str, Any], old: dict[str, Any], listener: str = "", access: str = ""
+) -> None:
     directories = {"state_dir": directory / "state", "run_dir": directory / "run"}
     before, after = (
         msgspec.to_builtins(DaemonConfig(**directories | values), enc_hook=str)
         for values in (old, new)
     )
-    check(after, before, [], listener)
+    check(after, before, [], listener, access)
 
 
 @pytest.mark.parametrize(
@@ -116,3 +120,11 @@ async def test_directories_cannot_change_while_containers_run(tmp_path: Path, se
     new = msgspec.structs.replace(old, **{setting: tmp_path / "other"})
     with pytest.raises(Invalid, match=f"{setting} = .* while containers run"):
         await Daemon.check_settings(daemon, new)
+
+
+def test_the_api_can_take_over_the_port_of_client_certificates(tmp_path: Path, taken: str) -> None:
+    own = settings(Authority().issue(tmp_path / "server", "daemon"))
+    new = {name: getattr(own, name) for name in ("tlsverify", "tlscacert", "tlscert", "tlskey")}
+    run(tmp_path, new | {"hosts": (f"tcp://{taken}",)}, {}, access=taken)
+    with pytest.raises(Invalid, match=r"metrics_addr: port .* is in use"):
+        run(tmp_path, new | {"metrics_addr": taken}, {}, access=taken)
