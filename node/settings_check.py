@@ -96,6 +96,11 @@ def _check(
         if new.tlsverify and any(one.setting == "hosts" and one.overlaps(access) for one in wanted):
             before.append(access)
     _check_ports(wanted, before)
+    if new.access_addr != old.access_addr:
+        try:
+            bind(listening(new.access_addr, 1, machine_interfaces())[0], 0).close()
+        except Invalid as error:
+            raise Invalid(f"access_addr: {error}") from error
 
 
 def _real_path(host: str) -> str:

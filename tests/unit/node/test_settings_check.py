@@ -128,3 +128,12 @@ def test_the_api_can_take_over_the_port_of_client_certificates(tmp_path: Path, t
     run(tmp_path, new | {"hosts": (f"tcp://{taken}",)}, {}, access=taken)
     with pytest.raises(Invalid, match=r"metrics_addr: port .* is in use"):
         run(tmp_path, new | {"metrics_addr": taken}, {}, access=taken)
+
+
+@pytest.mark.parametrize("address", ["eht0", "192.0.2.7:2376"])
+def test_a_new_access_address_must_belong_to_the_machine(tmp_path: Path, address: str) -> None:
+    wrong = {"access_addr": address}
+    with pytest.raises(Invalid, match=r"access_addr: .* of this machine"):
+        run(tmp_path, wrong, {})
+    run(tmp_path, wrong, wrong)
+    run(tmp_path, {"access_addr": "127.0.0.1"}, wrong)
