@@ -1,11 +1,12 @@
-"""Closes connections of asyncio and uvloop, whose transports have no common class."""
+"""Hides the differences between the transports of asyncio and uvloop."""
 
+import asyncio
 import contextlib
 from typing import Protocol
 
 
 class Abortable(Protocol):
-    """The only method of transports that this module uses."""
+    """The transports of the two event loops have no common class."""
 
     def abort(self) -> None: ...
 
@@ -16,3 +17,13 @@ def abort(transport: Abortable | None) -> None:
         # Python 3.11.2 (Debian 12) raises AttributeError if a TLS connection is already lost.
         with contextlib.suppress(AttributeError):
             transport.abort()
+
+
+def write(connection: asyncio.StreamWriter | asyncio.WriteTransport, data: bytes) -> None:
+    """Send `data` without waiting. Raises ConnectionResetError if the connection is closed.
+
+    uvloop's own `write` raises RuntimeError then, which no handler of network errors expects.
+    """
+    if connection.is_closing():
+        raise ConnectionResetError("the connection is closed")
+    connection.write(data)

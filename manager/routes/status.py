@@ -125,7 +125,7 @@ async def _hangs(address: str) -> bool:
     async with asyncio.timeout(TRY_S - RESPONSE_S):
         reader, writer = await asyncio.open_connection(address, routes.PORTS[0])
     try:
-        writer.write(f"HEAD {routes.HEALTH_PATH} HTTP/1.0\r\n\r\n".encode())
+        transports.write(writer, f"HEAD {routes.HEALTH_PATH} HTTP/1.0\r\n\r\n".encode())
         async with asyncio.timeout(RESPONSE_S):
             await reader.read(1)
     except TimeoutError:
@@ -157,7 +157,9 @@ async def _ask(address: str, route: RouteStatus, login: str = "", *, secure: boo
             if server_certificate.STAND_IN.encode() in shown:
                 raise ssl.SSLError("the host has no certificate yet")
         request = f"HEAD {route.path or '/'} HTTP/1.1\r\nHost: {host}\r\n{login}"
-        writer.write(f"{request}User-Agent: shoal\r\nConnection: close\r\n\r\n".encode())
+        transports.write(
+            writer, f"{request}User-Agent: shoal\r\nConnection: close\r\n\r\n".encode()
+        )
         try:
             async with asyncio.timeout(RESPONSE_S):
                 mark = _MARK.search(await reader.readuntil(b"\r\n\r\n"))

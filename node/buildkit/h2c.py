@@ -12,6 +12,7 @@ from aiohttp import web
 from grpclib.protocol import H2Protocol
 
 from common.errors import Invalid
+from common.wire import transports
 from node.api.server.hijack import Hijacked
 
 _PROTOCOL = "h2c"
@@ -58,7 +59,7 @@ async def speak(
     upgraded = _Upgraded(transport.get_protocol(), http2)
     transport.set_protocol(upgraded)
     try:
-        transport.write(_HEAD)
+        transports.write(transport, _HEAD)
         http2.connection_made(transport)
         begun()
         await upgraded.lost.wait()

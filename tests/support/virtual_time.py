@@ -4,7 +4,7 @@ When every task waits, the clock jumps to the next timer. Code under test needs 
 for timeouts: the loop is the clock (`asyncio.get_running_loop().time()`).
 
 It is for tests in memory. A test that waits for a socket, a process or a real thread needs the
-ordinary event loop: mark it with `@pytest.mark.real_time`. Functions given to `asyncio.to_thread`
+daemon's event loop: mark it with `@pytest.mark.real_time`. Functions given to `asyncio.to_thread`
 are run at once and inline, so code that calls a short blocking function works here as well, and in
 a fixed order.
 """
@@ -15,8 +15,9 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 import pytest
+import uvloop
 
-REAL_TIME_MARKER = "real_time: runs on the ordinary event loop (sockets, processes, threads)"
+REAL_TIME_MARKER = "real_time: runs on uvloop, as the daemon does (sockets, processes, threads)"
 
 
 class Deadlock(RuntimeError):
@@ -65,5 +66,5 @@ class _NeverWaits(selectors.DefaultSelector):
 def loop_factories(item: pytest.Item) -> Mapping[str, Callable[[], asyncio.AbstractEventLoop]]:
     """Return the event loops for tests in virtual time, for `pytest_asyncio_loop_factories`."""
     if marker := item.get_closest_marker("real_time"):
-        return {"real": marker.kwargs.get("loop", asyncio.new_event_loop)}
+        return {"real": marker.kwargs.get("loop", uvloop.new_event_loop)}
     return {"virtual": VirtualTimeLoop}

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from common.errors import Unavailable
+from common.wire import transports
 from worker.proxy.plan import Command
 
 ANSWER_S = 5.0
@@ -62,8 +63,8 @@ class Control:
             async with asyncio.timeout(ANSWER_S):
                 reader, writer = await self._connect(socket)
                 with contextlib.closing(writer):
-                    writer.write(f"{text}\n".encode())
-                    if socket == "master":  # it would wait for more commands
+                    transports.write(writer, f"{text}\n".encode())
+                    if socket == "master" and not writer.is_closing():  # it would wait for more
                         writer.write_eof()
                     answer = bytearray()
                     while len(answer) < _ANSWER_MAX and (more := await reader.read(1 << 16)):

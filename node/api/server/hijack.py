@@ -194,7 +194,7 @@ async def attach_stream(
     the connection is closed, because clients ask for the exit code right afterwards.
     """
     transport = request.transport
-    if transport is None:
+    if transport is None or transport.is_closing():
         await duplex.close()
         raise ConnectionResetError("the client has disconnected")
     await request.read()

@@ -1,11 +1,14 @@
 """Tests closing lost connections with the Python version of Debian 12."""
 
 import asyncio
+import socket
 from types import SimpleNamespace
 from typing import Any, cast
 
+import pytest
+
 from common.wire.frames import FrameReader, FrameSender
-from common.wire.transports import abort
+from common.wire.transports import abort, write
 from node.api.server.streaming import Sink
 
 
@@ -36,3 +39,16 @@ async def test_a_failed_answer_on_a_lost_connection_raises_no_other_error() -> N
     await Sink(request=request, content_type="text/plain", headers={}, idle_s=1.0).__aexit__(
         ValueError, ValueError(), None
     )
+
+
+@pytest.mark.real_time
+async def test_a_write_to_a_closed_connection_is_a_network_error() -> None:
+    ours, theirs = socket.socketpair()
+    with theirs:
+        _, writer = await asyncio.open_connection(sock=ours)
+        write(writer, b"one")
+        abort(writer.transport)
+        await writer.wait_closed()
+        with pytest.raises(ConnectionResetError):
+            write(writer, b"two")
+        assert theirs.recv(100) == b"one"

@@ -8,7 +8,6 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-import uvloop
 from aiohttp import ClientSession, UnixConnector, web
 from aiohttp.test_utils import TestClient, TestServer
 
@@ -19,7 +18,7 @@ from node.api.server.route import API_VERSION_ASKED
 from node.api.server.streaming import frame
 
 # The daemon's loop: its transports and their sockets differ from those of asyncio.
-pytestmark = pytest.mark.real_time(loop=uvloop.new_event_loop)
+pytestmark = pytest.mark.real_time
 
 
 class UppercaseProcess:

@@ -9,13 +9,12 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-import uvloop
 
 from tests.support.certificates import Authority
 from worker.logdrivers.connection import Connection
 from worker.logdrivers.driver import TLS, Endpoint
 
-pytestmark = pytest.mark.real_time(loop=uvloop.new_event_loop)
+pytestmark = pytest.mark.real_time
 Clients = asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]]
 
 
