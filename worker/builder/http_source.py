@@ -131,7 +131,7 @@ def _exact(url: str, base: str = "") -> "URL":
         rest = quote(rest, safe="%/?:@!$&'()*+,;=[]", errors="surrogateescape")
         return URL(str(host).rstrip("/") + rest, encoded=True)
     except ValueError as error:
-        raise Invalid(f"{url[:200]}: {error}") from error
+        raise Invalid(f"{url[:200]}: {error}") from None  # it may quote a password
 
 
 def _parsed(url: str) -> SplitResult:
