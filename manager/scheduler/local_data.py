@@ -13,6 +13,7 @@ from manager.scheduler.placement import place
 from manager.specs import constraint, defaults, local_volumes
 from manager.specs.local_volumes import HOME
 from manager.specs.task_dirty import constraints
+from manager.specs.unfit_nodes import lack_something
 from manager.store.view import Tx, View
 from manager.volume_rules import changes, homes, records, sharing, users
 from manager.volume_rules.homes import Location
@@ -45,7 +46,7 @@ def place_with_data(
     if not reason and not (_is_rebalanced(tx, task) and sharing.policy(tx, service) != HOME):
         unfit = _unfit(tx, service, task, found, [record for record, _ in tracked]) | twins
         node_id, reason = _place_at_home(tx, nodes, service, task, found, unfit, now)
-    if not node_id and _may_leave(tx, service, task, found):
+    if not node_id and _may_leave(tx, service, task, found, reason):
         node_id, reason = _place_elsewhere(tx, nodes, task, found, twins, now)
     if (node := tx.get(Node, node_id)) is not None:
         changes.note_task(tx, service, task, node, found)
@@ -118,8 +119,10 @@ def _place_at_home(
     return "", "; ".join((reason, *sorted(unfit.values())[:1]))
 
 
-def _may_leave(view: View, service: Service, task: Task, found: list[Location]) -> bool:
-    """Whether `task` may run away from its home, which cannot take it now."""
+def _may_leave(
+    view: View, service: Service, task: Task, found: list[Location], reason: str
+) -> bool:
+    """Whether `task` may run away from its home, which cannot take it now for `reason`."""
     ids = {location.node_id for location in found if location.node_id}
     # No command moves a directory, so a new constraint is how the user says where it is.
     are_paths = all(is_path(at.volume) for at in found if at.node_id or at.doubt)
@@ -138,7 +141,7 @@ def _may_leave(view: View, service: Service, task: Task, found: list[Location]) 
     # What the home lacks may be held by the task before this one, which stops first.
     before = view.find(Task, slot=(service.id, task.slot))
     starts_first = defaults.update_rules(service.spec.update_config).start_first
-    return not any(
+    return lack_something(reason) or not any(
         other.node_id in ids
         and other.status.state.on_node
         and not (starts_first and other.desired_state.to_run)

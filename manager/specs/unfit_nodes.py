@@ -14,6 +14,7 @@ def lack_something(error: str) -> bool:
 
     It does not help to stop another task then.
     """
-    reasons = error.removeprefix("no suitable node (").split("; ")
+    # After the parentheses, there may be notes about local volumes.
+    reasons = error.removeprefix("no suitable node (").rpartition(")")[0].split("; ")
     others = [reason for reason in reasons if not _NO_CANDIDATES.match(reason)]
     return bool(others) and all(map(_LACKS.match, others))

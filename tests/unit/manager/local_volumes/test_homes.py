@@ -13,7 +13,7 @@ from common.model.base import to_builtins
 from common.model.mounts import DriverConfig, Mount, VolumeOptions
 from common.model.node import Availability, Node, NodeState
 from common.model.service import Service, UpdateConfig
-from common.model.task import ContainerSpec, TaskState
+from common.model.task import ContainerSpec, Placement, Platform, TaskState
 from common.model.volume import VolumeRecord
 from common.protocol.local_volumes import SWAP
 from manager.api.rebalance import Rebalancing
@@ -628,3 +628,18 @@ async def test_no_sequence_of_commands_and_faults_loses_files(disks: Disks, seed
                     await disks.move(rng.choice(["data", "wal", "d-1", "d-2"]), node)
     assert disks.stale == []
     assert disks.newest
+
+
+@pytest.mark.parametrize("policy", ["home", "anywhere"])
+async def test_the_old_task_stays_if_its_home_lacks_the_platform(disks: Disks, policy) -> None:
+    db = await disks.create(labels={"shoal.volumes": policy})
+    [home] = disks.where(db)
+    await disks.update(
+        db, image="db:2", task={"placement": Placement(platforms=(Platform(os="windows"),))}
+    )
+    assert disks.where(db) == [home]
+    node = disks.world.store.view().get(Node, other(home))
+    description = replace(node.description, platform=Platform(os="windows"))
+    await disks.world.put(replace(node, description=description))
+    await disks.rest()
+    assert disks.where(db) == [home if policy == "home" else node.id]
