@@ -5,6 +5,7 @@ import re
 _LACKS = re.compile(
     r"missing plugin on|service_rights does not allow|missing network configuration on"
     r"|unsupported platform on|no WireGuard in the kernel|release too old for"
+    r"|volume \S+ (does not exist|has no member|is being deleted|is not created|has availability)"
 )
 _NO_CANDIDATES = re.compile(r"\d+ nodes? not available|scheduling constraints not satisfied on")
 

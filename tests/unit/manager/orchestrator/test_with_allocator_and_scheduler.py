@@ -179,6 +179,8 @@ async def test_tasks_that_need_no_address_do_not_wait_for_the_allocator(full_wor
     [
         ({"mounts": (Mount(type="volume", target="/d", volume_options=ELSEWHERE),)}, ()),
         ({}, (Platform(os="windows"),)),
+        ({"mounts": build.with_volumes("missing").mounts}, ()),
+        ({"mounts": build.with_volumes("group:empty").mounts}, ()),
     ],
 )
 async def test_stop_first_keeps_the_old_task_if_all_nodes_lack_something_for_the_new(
