@@ -288,7 +288,8 @@ class Scheduler:
                 yield task
 
     def _check(self, tx: Tx, task: Task, now: dt.datetime) -> None:
-        reason = check(self._nodes, task) or second_writer_at(tx, task, task.node_id)
+        # `check` comes last, because it reserves resources for a task that passes.
+        reason = second_writer_at(tx, task, task.node_id) or check(self._nodes, task)
         if reason:
             self._retry_later(tx, task, reason, now)
         else:

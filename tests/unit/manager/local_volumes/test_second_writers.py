@@ -133,3 +133,14 @@ async def test_servers_that_ran_side_by_side_go_on_with_a_warning(disks, case, i
     await disks.node("n2", availability=Availability.ACTIVE)
     assert disks.where(old) == disks.where(new) == ["n2"]
     assert "and so does service old" in disks.why(new)
+
+
+async def test_a_waiting_global_task_reserves_nothing(disks: Disks) -> None:
+    here = {"constraints": ["node.id==n2"]}
+    await disks.world.create("old", container_spec=VOLUME, **here)
+    await disks.rest()
+    new = await disks.world.create("new", container_spec=VOLUME, global_=True, cpus=3, **here)
+    await disks.rest()
+    web = await disks.world.create("web", cpus=3, **here)
+    await disks.rest()
+    assert (disks.where(new), disks.where(web)) == ([], ["n2"])
