@@ -304,6 +304,8 @@ class Scheduler:
         node_id, reason = found
         if node_id:
             self._assign(tx, task, node_id, _assigned(now))
+            if task.slot == 1:  # other slots may have waited to leave the home to it
+                self._retry()
         else:
             self._retry_later(tx, task, reason, now)
         return True

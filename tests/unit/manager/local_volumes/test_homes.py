@@ -13,7 +13,14 @@ from common.model.base import to_builtins
 from common.model.mounts import DriverConfig, Mount, VolumeOptions
 from common.model.node import Availability, Node, NodeState
 from common.model.service import Service, UpdateConfig
-from common.model.task import ContainerSpec, Placement, Platform, TaskState
+from common.model.task import (
+    ContainerSpec,
+    Placement,
+    PlacementPreference,
+    Platform,
+    SpreadOver,
+    TaskState,
+)
 from common.model.volume import VolumeRecord
 from common.protocol.local_volumes import SWAP
 from manager.api.rebalance import Rebalancing
@@ -643,3 +650,18 @@ async def test_the_old_task_stays_if_its_home_lacks_the_platform(disks: Disks, p
     await disks.world.put(replace(node, description=description))
     await disks.rest()
     assert disks.where(db) == [home if policy == "home" else node.id]
+
+
+async def test_a_replica_that_waited_for_slot_1_follows_it(disks: Disks) -> None:
+    for id in NODES[1:]:
+        await disks.node(id, availability=Availability.DRAIN)
+    web = await disks.create("web", replicas=2)
+    zones = PlacementPreference(spread=SpreadOver(spread_descriptor="node.labels.zone"))
+    await disks.update(web, task={"placement": Placement(preferences=(zones,))})
+    await disks.node(NODES[0], availability=Availability.PAUSE)
+    for slot in (2, 1):
+        [task] = [t for t in disks.world.tasks(web.id) if t.slot == slot and t.desired_state.to_run]
+        await disks.world.put(replace(task, status=replace(task.status, state=TaskState.FAILED)))
+        await disks.rest()
+    await disks.node(NODES[0], availability=Availability.ACTIVE)
+    assert disks.where(web) == [NODES[0]] * 2
