@@ -113,7 +113,8 @@ class Rebalancer:
                 if event.action == "remove" or before != is_ready(node) or labelled:
                     self._stirred = self._everything = True
             case Service() as service, _:
-                if event.action == "remove":
+                # A failed move would fail again, until the nodes or the service change.
+                if event.action == "remove" or update.has_failed_move(service):
                     self._queue.pop(service.id, None)
                 elif event.action == "update":
                     self._queue[service.id] = None

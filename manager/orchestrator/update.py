@@ -60,6 +60,7 @@ PROGRESS_LIMIT = dt.timedelta(minutes=10)
 # If a new task has no node after this time, the update assumes that there is no node for it.
 REASON_AFTER = dt.timedelta(seconds=1)
 
+_ENDED_EARLY = "rebalancing ended early"
 _RUNNING_STATES = ("updating", "rollback_started")
 _PAUSED_STATES = ("paused", "rollback_paused")
 _ROLLBACK_STATES = ("rollback_started", "rollback_paused", "rollback_completed")
@@ -68,6 +69,12 @@ _ROLLBACK_STATES = ("rollback_started", "rollback_paused", "rollback_completed")
 def is_under_way(service: Service) -> bool:
     """Whether an update, a rollback or a rebalancing of `service` is in progress."""
     return _state(service) in _RUNNING_STATES
+
+
+def has_failed_move(service: Service) -> bool:
+    """Whether the last update of `service` was a rebalancing that failed."""
+    status = service.update_status
+    return status is not None and status.message.startswith(_ENDED_EARLY)
 
 
 def is_paused(service: Service) -> bool:
@@ -496,7 +503,7 @@ def _end_rebalancing(context: ServiceContext, task_plan: TaskPlan, reason: str) 
     return _with_status(
         context.service,
         state="completed",
-        message=f"rebalancing ended early due to {reason}",
+        message=f"{_ENDED_EARLY} due to {reason}",
         completed_at=context.now,
     )
 

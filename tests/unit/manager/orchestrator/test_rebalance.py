@@ -241,3 +241,14 @@ async def test_the_plan_names_the_new_node_of_each_task(world: World) -> None:
     await world.state(web, "completed")
     actual = {task.slot: task.node_id for task in running(world.tasks(web.id))}
     assert plan == {slot: actual[slot] for slot in plan}
+
+
+async def test_the_cluster_does_not_repeat_a_failed_move(world: World) -> None:
+    web = await world.create(replicas=6, update=UpdateConfig(order="start-first"))
+    await world.all_running(web, 6)
+    world.agents.fails["web:1"] = TaskState.FAILED
+    await world.node("n3", availability=Availability.ACTIVE)
+    await allow_moves(world, 2)
+    done = await world.state(web, "completed")
+    await asyncio.sleep(300)
+    assert world.services.get(web.id).update_status == done.update_status
