@@ -21,6 +21,7 @@ from manager.orchestrator import update
 from manager.scheduler.nodeset import NodeSet, is_ready
 from manager.scheduler.rebalance import may_gain, moves
 from manager.specs import extensions
+from manager.specs.local_volumes import HOME
 from manager.specs.task_dirty import is_dirty
 from manager.store.store import Event, Tx, View
 from manager.store.watch import Kinds
@@ -72,7 +73,10 @@ def is_busy(service: Service) -> bool:
 
 
 def movable_tasks(view: View, service: Service) -> list[Task]:
-    """Return the running tasks of `service`, or [] if some of its tasks have to be replaced."""
+    """Return the running tasks of `service`, or [] if some of its tasks have to be replaced.
+
+    Tasks whose successors would return to the home of their volumes are left out.
+    """
     tasks = [
         task
         for task in view.find(Task, service_id=service.id)
@@ -80,6 +84,8 @@ def movable_tasks(view: View, service: Service) -> list[Task]:
     ]
     if any(is_dirty(service, task, view.get(Node, task.node_id)) for task in tasks):
         return []
+    if has_volumes(service) and sharing.policy(view, service) == HOME:
+        tasks = [task for task in tasks if not sharing.with_homes(view, service, task.slot)]
     return [task for task in tasks if task.status.state is TaskState.RUNNING]
 
 

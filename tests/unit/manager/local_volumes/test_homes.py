@@ -665,3 +665,15 @@ async def test_a_replica_that_waited_for_slot_1_follows_it(disks: Disks) -> None
         await disks.rest()
     await disks.node(NODES[0], availability=Availability.ACTIVE)
     assert disks.where(web) == [NODES[0]] * 2
+
+
+async def test_rebalancing_leaves_slot_1_at_the_home(disks: Disks) -> None:
+    for id in NODES[1:]:
+        await disks.node(id, availability=Availability.DRAIN)
+    web = await disks.create("web", replicas=2)
+    [first] = [task for task in disks.world.tasks(web.id) if task.slot == 1]
+    await disks.world.put(replace(first, status=replace(first.status, state=TaskState.FAILED)))
+    await disks.node(NODES[1], availability=Availability.ACTIVE)
+    await Rebalancing(disks.world.store).service("web", force=True)
+    await disks.rest()
+    assert disks.where(web) == [NODES[0], NODES[1]]
