@@ -21,6 +21,7 @@ from manager.orchestrator import update
 from manager.scheduler.nodeset import NodeSet, is_ready
 from manager.scheduler.rebalance import may_gain, moves
 from manager.specs import extensions
+from manager.specs.cluster_volumes import GROUP
 from manager.specs.local_volumes import HOME
 from manager.specs.task_dirty import is_dirty
 from manager.store.store import Event, Tx, View
@@ -40,13 +41,15 @@ def budget(cluster: Cluster | None) -> int:
 
 
 def has_volumes(service: Service) -> bool:
-    """Whether tasks of `service` have local volumes or bind mounts.
+    """Whether tasks of `service` have local volumes, bind mounts, or any volume of a group.
 
-    If such a task moved, its data could stay on the old node.
+    If such a task moved, its data could stay behind.
     """
     container = service.spec.task_template.container_spec
     mounts = container.mounts if container is not None else ()
-    return any(mount.type in ("volume", "bind") for mount in mounts)
+    return any(
+        mount.type in ("volume", "bind") or mount.source.startswith(GROUP) for mount in mounts
+    )
 
 
 def is_movable(service: Service) -> bool:

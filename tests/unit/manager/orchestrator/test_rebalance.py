@@ -252,3 +252,7 @@ async def test_the_cluster_does_not_repeat_a_failed_move(world: World) -> None:
     done = await world.state(web, "completed")
     await asyncio.sleep(300)
     assert world.services.get(web.id).update_status == done.update_status
+
+
+async def test_a_service_with_a_volume_of_a_group_does_not_move(world: World) -> None:
+    assert not is_movable(await world.create(container_spec=build.with_volumes("group:disks")))
