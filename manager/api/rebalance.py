@@ -12,6 +12,7 @@ from common.model.base import Model
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task
+from common.model.volume import ClusterVolume
 from manager.api.nodes import find_node
 from manager.api.services import find_service
 from manager.orchestrator import rebalance
@@ -115,8 +116,12 @@ def _find(view: View, services: Iterable[Service], targets: Container[str] | Non
         nodes.put_service(service)
     for node in view.all(Node):
         nodes.put_node(node)
+    for volume in view.all(ClusterVolume):
+        nodes.volumes.put(volume)
     for task in view.all(Task):
         nodes.put_task(task)
+        if task.volumes:
+            nodes.volumes.put_task(task)
     found: list[Move] = []
     for service in services:
         left = MOVES_MAX - len(found)

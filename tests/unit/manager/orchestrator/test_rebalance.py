@@ -256,3 +256,11 @@ async def test_the_cluster_does_not_repeat_a_failed_move(world: World) -> None:
 
 async def test_a_service_with_a_volume_of_a_group_does_not_move(world: World) -> None:
     assert not is_movable(await world.create(container_spec=build.with_volumes("group:disks")))
+
+
+async def test_tasks_with_a_shared_cluster_volume_move_on_request(world: World) -> None:
+    await world.put(build.volume("data", "multi", "all"), build.node("n4", index=4, zone="a"))
+    web = await world.create(replicas=2, container_spec=build.with_volumes("data"))
+    await world.all_running(web, 2)
+    await world.put(build.node("n5", index=5, zone="a"))
+    assert [move.to_node for move in await Rebalancing(world.store).service("web")] == ["n5"]
