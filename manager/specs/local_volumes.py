@@ -26,6 +26,7 @@ _OF_THE_SYSTEM = (
     *("/dev/", "/proc/", "/sys/", "/run/", "/var/run/", "/tmp/", "/var/log/", "/lib/modules/"),
     *("/etc/localtime/", "/etc/timezone/", "/etc/ssl/", "/var/lib/docker/"),
 )
+_DOCKER_VOLUMES = "/var/lib/docker/volumes/"  # the directories below it do have data
 
 
 class Scope(enum.Enum):
@@ -89,7 +90,8 @@ def most_tasks(service: Service) -> int:
 def _paths(spec: TaskSpec) -> Iterator[Mount]:
     for mount in spec.container_spec.mounts if spec.container_spec is not None else ():
         path = mount.source.rstrip("/")
-        is_data = not f"{path}/".startswith(_OF_THE_SYSTEM) and not path.endswith(".sock")
+        is_system = f"{path}/".startswith(_OF_THE_SYSTEM) and not path.startswith(_DOCKER_VOLUMES)
+        is_data = not is_system and not path.endswith(".sock")
         if mount.type == "bind" and not mount.read_only and is_data and path and "{{" not in path:
             yield mount
 

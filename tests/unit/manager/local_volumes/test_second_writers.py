@@ -33,6 +33,7 @@ DIRECTORY, VOLUME = spec(f"/srv/db:{PG}"), spec(f"data:{PG}")
 WAITING = {
     "own logs": (SAME, spec(f"/srv/db:{PG}", "a:/logs"), spec(f"/srv/db:{PG}", "b:/logs")),
     "two stacks": (TWO, DIRECTORY, spec(f"/srv/db/:{PG}/")),
+    "volume of Docker": (SAME, *[spec(f"/var/lib/docker/volumes/db/_data:{PG}")] * 2),
     "no stack": (NONE, DIRECTORY, DIRECTORY),
     "variable": (SAME, VOLUME, spec("data:/pg", env=("PGDATA=/pg",))),
     "option": (SAME, VOLUME, spec("data:/pg", args=("postgres", "-D", "/pg"))),
