@@ -176,8 +176,9 @@ def uncovered(view: View) -> list[Uncovered]:
 
 def _gaps(view: View, service: Service) -> Iterator[tuple[str, str, bool]]:
     """Yield each place of `service` without a backup, the reason, and whether the user wants it."""
-    for path in local_volumes.paths_of(service):
-        yield path.partition(":")[2], "it is a bind mount; use a named volume", False
+    binds = () if service.spec.mode.is_job else local_volumes.data_binds(service.spec.task_template)
+    for path in dict.fromkeys(mount.source.rstrip("/") for mount in binds):
+        yield path, "it is a bind mount; use a named volume", False
     for volume in local_volumes.volumes_of(service, local_volumes.slots_of(service)[0]):
         name, record = volume.name, records.get(view, volume.name)
         mounts = local_volumes.mounts_of(service, name, local_volumes.slots_of(service)[0])

@@ -1,6 +1,7 @@
 """Tests what users are told when a service and the directory of its bind mount are parted."""
 
 from common.model.mounts import Mount
+from manager.backups.coverage import uncovered
 from tests.unit.manager.local_volumes.disks import Disks, other
 from tests.unit.manager.local_volumes.test_ordinary_stacks import CERTS, start_with
 
@@ -18,3 +19,9 @@ async def test_servers_that_share_settings_are_still_spread(disks: Disks) -> Non
     mounts = {name: Mount(source=name, target="/data") for name in ("es1", "es2", "es3")}
     servers = [await start_with(disks, name, own, CERTS) for name, own in mounts.items()]
     assert len({node for server in servers for node in disks.where(server)}) == 3
+
+
+async def test_a_directory_for_each_slot_is_named_as_without_a_backup(disks: Disks) -> None:
+    mount = Mount(type="bind", source="/srv/db-{{.Task.Slot}}", target="/data")
+    await start_with(disks, "db", mount)
+    assert [gap.name for gap in uncovered(disks.world.store.view())] == [mount.source]
