@@ -1,6 +1,7 @@
 """Finds the services that mount a volume, and those that would be a second writer of its files."""
 
 import enum
+import posixpath
 import re
 from collections.abc import Iterable
 
@@ -146,7 +147,7 @@ def rivalry(volume: str, one: Service, other: Service, task: Task | None = None)
                 return Rivalry.TWINS
         elif _source(our_data.mount) != _source(their_data.mount):
             return Rivalry.NONE  # like a primary and a standby that share an archive
-    is_same_target = not set(map(_target, ours)).isdisjoint(map(_target, theirs))
+    is_same_target = not set(map(_place, ours)).isdisjoint(map(_place, theirs))
     is_alike = is_same_image and is_same_target
     if is_alike and not is_path(volume):
         return Rivalry.TWINS
@@ -172,6 +173,12 @@ def _source(mount: Mount) -> str:
 
 def _target(mount: Mount) -> str:
     return mount.target.rstrip("/")
+
+
+def _place(mount: Mount) -> tuple[str, str]:
+    """Return the target of `mount`, and the part of its source that appears there."""
+    subpath = mount.volume_options.subpath if mount.volume_options else ""
+    return _target(mount), posixpath.normpath(subpath)
 
 
 def _own_targets(a: ContainerSpec, b: ContainerSpec) -> list[str]:

@@ -49,6 +49,7 @@ WARNED = {
     "no stack, unknown data directory": (NONE, spec("/srv/db:/pg"), spec("/srv/db:/pg")),
     "own logs": (SAME, app("/srv/db:/data", "a:/logs"), app("/srv/db:/data", "b:/logs")),
     "two stacks": (TWO, app("/srv/db:/data"), app("/srv/db:/data")),
+    "other subpath": (SAME, spec(f"data:{PG}:a"), spec(f"data:{PG}:b")),
     "other target": (SAME, app("data:/a"), app("data:/b")),
     "unknown data directory": (SAME, VOLUME, spec("data:/pg")),
     "parent directory": (SAME, VOLUME, spec("data:/var/lib/postgresql", image="postgres:18")),
