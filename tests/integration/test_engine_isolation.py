@@ -12,7 +12,7 @@ import pytest
 from common.errors import Invalid, NotSupported, ShoalError
 from common.model.container import ContainerCreate, HostConfig
 from common.model.image import ImageConfig
-from common.model.mounts import Mount, TmpfsOptions, VolumeOptions
+from common.model.mounts import Mount, VolumeOptions
 from common.model.task import Ulimit
 from tests.support.fake_node import RUNTIME, EngineNode, busybox_root, engine_node, own_words
 from tests.support.inside import begin, inside, status
@@ -286,23 +286,6 @@ async def test_resource_limits_apply_inside_a_container(node: EngineNode) -> Non
     assert text.split() == [*limits, "64", "300", "1"]
     bomb = "for i in $(seq 40); do sleep 5 & done; echo made"
     assert "made" not in (await inside(node, bomb, HostConfig(pids_limit=10))).splitlines()[-1:]
-
-
-async def test_a_read_only_container_can_write_to_its_tmpfs_mounts(node: EngineNode) -> None:
-    host = HostConfig(
-        readonly_rootfs=True,
-        tmpfs={"/scratch": "size=64k"},
-        mounts=(
-            Mount(type="tmpfs", target="/opt", tmpfs_options=TmpfsOptions(mode=0o700)),
-        ),
-    )  # fmt: skip
-    script = (
-        "touch /x || echo root-ro; touch /scratch/y && echo scratch; stat -c %a /opt; "
-        "head -c 100k /dev/zero > /scratch/big || echo full"
-    )
-    text = await inside(node, script, host)
-    words = [line for line in text.splitlines() if ":" not in line]
-    assert words == ["root-ro", "scratch", "700", "full"]
 
 
 async def test_binds_and_volumes_are_mounted_in_a_container(

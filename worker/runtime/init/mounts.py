@@ -198,7 +198,12 @@ def open_cgroups(plan: Plan, directories: list[tuple[str, str]]) -> list[tuple[i
     """
     if all(mount.kind != "cgroup" for mount in plan.mounts):
         return []
-    return [(clone(path), name) for path, name in directories]
+    found = [(clone(path), name) for path, name in directories]
+    for mount, _ in found:
+        # With systemd, cgroups are shared mounts. The container's own mounts at /sys/fs/cgroup
+        # would appear on the machine, and hide the container's cgroup there.
+        sc.mount_propagation(mount, sc.MS_PRIVATE, True)
+    return found
 
 
 def open_bind(mount: Mount, users: int) -> int:

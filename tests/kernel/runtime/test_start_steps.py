@@ -1,0 +1,53 @@
+"""Takes single steps of a container's start, in a child with its own mount namespace."""
+
+import os
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from worker.runtime import oci_plan, secure_join
+from worker.runtime import syscalls as sc
+from worker.runtime.init import container_init, mounts
+from worker.runtime.oci import bundle
+
+pytestmark = pytest.mark.root
+PLAN = oci_plan.plan(bundle.convert(bundle.template(), "/bundle", "one", ""))
+
+
+def in_child(steps: Callable[[], object]) -> str:
+    """Return the result or the error of `steps`, as text."""
+    ours, theirs = os.pipe()
+
+    def body() -> None:
+        sc.unshare(sc.CLONE_NEWNS)
+        sc.make_private("/")
+        os.write(theirs, str(steps()).encode())
+
+    if not (pid := os.fork()):
+        container_init.run(theirs, body)
+    os.close(theirs)
+    os.waitpid(pid, 0)
+    with open(ours) as file:
+        return file.read()
+
+
+@pytest.mark.parametrize("name", ["", "memory"], ids=["v2", "v1"])
+def test_a_mount_over_the_containers_cgroup_stays_in_the_container(
+    tmp_path: Path, name: str
+) -> None:
+    def steps() -> list[str]:
+        top = os.open(tmp_path, secure_join.DIRECTORY)
+        tree = mounts.filesystem("tmpfs", (), 0)
+        mounts.place(tree, top, "/cgroups")
+        sc.mount_propagation(tree, sc.MS_SHARED)  # as systemd does
+        own = tmp_path / "cgroups/own"
+        (own / "content").mkdir(parents=True)
+        bind = {"source": str(own.parent), "options": ["rbind"]}
+        over = oci_plan.mount(bind | {"destination": f"/sys/fs/cgroup/{name}"})
+        plan = PLAN._replace(mounts=(PLAN.mounts[-1], over))
+        opened = mounts.open_cgroups(plan, [(str(own), name)])
+        mounts.mount_all(plan, top, mounts.Sources(mounts.open_binds(plan), opened, {}), 0, -1)
+        return os.listdir(own)
+
+    assert in_child(steps) == "['content']"
