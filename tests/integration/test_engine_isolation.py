@@ -402,13 +402,14 @@ async def test_the_init_shows_nothing_of_the_shim(node: EngineNode) -> None:
     On x86-64, the init process is a separate small program.
     """
     script = (
-        "cat /proc/1/environ | wc -c; ls /proc/1/fd | wc -l; wc -l < /proc/1/maps; "
+        '[ "$(cat /proc/1/environ)" = "$(cat /proc/$$/environ)" ]; echo $?; '
+        "ls /proc/1/fd | xargs; wc -l < /proc/1/maps; "
         "cat /proc/1/comm; grep -c python /proc/1/maps; readlink /proc/1/exe"
     )
     text = await inside(node, script, HostConfig(init=True))
     if platform.machine() == "x86_64":
-        size, fds, maps, name, python, exe = text.splitlines()
-        assert (size, fds, name, python) == ("0", "0", "shoal-init", "0")
+        differs, fds, maps, name, python, exe = text.splitlines()
+        assert (differs, fds, name, python) == ("0", "0 1 2", "shoal-init", "0")
         assert int(maps) <= 6
         assert exe.startswith("/memfd:shoal-init")
     else:
@@ -451,3 +452,14 @@ async def test_python_modules_of_an_image_are_never_imported(
         with pytest.raises(Invalid, match="exec:"):
             await node.engine.start(ref)
         assert not (node.config.state_dir / "containers" / ref / "upper/OWNED").exists()
+
+
+@pytest.mark.parametrize("user", ["root", "app"])
+async def test_the_init_has_the_containers_output_and_variables(
+    node: EngineNode, user: str
+) -> None:
+    """Cron jobs get both through /proc/1."""
+    script = "(grep -c A=b /proc/1/environ > /proc/1/fd/1) > /dev/null"
+    text = await inside(node, script, HostConfig(init=True), env=("A=b",), user=user)
+    is_python = RUNTIME == "shoal" and platform.machine() != "x86_64"
+    assert "Permission denied" in text if is_python else text == "1\n"

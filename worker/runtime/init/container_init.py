@@ -78,7 +78,7 @@ class Program(NamedTuple):
         `preserved`: the number of descriptors after stderr that the program inherits.
         """
         if init:
-            pid_one.become(self.tty)
+            pid_one.become(self.tty, self.environment)
         sc.close_on_exec_from(3 + preserved)
         execute(self.path, self.args, self.environment)
 

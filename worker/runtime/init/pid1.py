@@ -113,7 +113,7 @@ class _Code:
         return bytes(self._code)
 
 
-def become(tty: bool) -> None:
+def become(tty: bool, environment: dict[str, str]) -> None:
     """Fork, and return in the child. The calling process becomes the init process.
 
     The child first waits until the init process is ready.
@@ -136,14 +136,15 @@ def become(tty: bool) -> None:
         return
     with contextlib.suppress(OSError):
         if os.uname().machine == "x86_64" and sys.maxsize > 1 << 32:
-            _execute(program(child, busy), busy)
+            _execute(program(child, busy), busy, environment)
     _serve(child)
 
 
-def _execute(file: bytes, kept: int) -> None:
+def _execute(file: bytes, kept: int, environment: dict[str, str]) -> None:
     """Execute a program from memory, without a file on the disk. Raises OSError.
 
-    `file` is the content of the program's ELF file. Only the descriptor `kept` stays open.
+    `file` is the content of the program's ELF file. Only stdio and the descriptor `kept` stay open.
+    Cron jobs use /proc/1 to get the container's variables, and to write to its log.
     """
     try:
         fd = os.memfd_create("shoal-init", os.MFD_CLOEXEC | _MFD_EXEC)
@@ -153,14 +154,14 @@ def _execute(file: bytes, kept: int) -> None:
     # The kernel executes no file that is open for writing.
     copy = os.open(f"/proc/self/fd/{fd}", os.O_RDONLY | os.O_CLOEXEC)
     os.close(fd)
-    sc.close_on_exec_from(0)
+    sc.close_on_exec_from(3)
     os.set_inheritable(kept, True)
-    os.execve(copy, ["shoal-init"], {})
+    os.execve(copy, ["shoal-init"], environment)
 
 
 def _serve(child: int) -> None:
     sc.set_name("shoal-init")
-    sc.close_range(0)
+    sc.close_range(3)
     waited = signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}
     while True:
         number = signal.sigwait(waited)
