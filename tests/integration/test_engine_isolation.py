@@ -463,3 +463,19 @@ async def test_the_init_has_the_containers_output_and_variables(
     text = await inside(node, script, HostConfig(init=True), env=("A=b",), user=user)
     is_python = RUNTIME == "shoal" and platform.machine() != "x86_64"
     assert "Permission denied" in text if is_python else text == "1\n"
+
+
+@pytest.mark.built_in
+async def test_the_shims_open_files_do_not_count_for_the_init(node: EngineNode) -> None:
+    host = HostConfig(init=True, ulimits=(Ulimit(name="nofile", soft=12, hard=12),))
+    assert await inside(node, "ulimit -n", host) == "12\n"
+
+
+@pytest.mark.built_in
+@pytest.mark.parametrize("init", [False, True])
+async def test_a_seccomp_profile_need_not_allow_close_range(node: EngineNode, init: bool) -> None:
+    """Profiles for browsers are older than this call. Without a memfd, the init stays Python."""
+    rule = {"names": ["close_range", "memfd_create"], "action": "SCMP_ACT_ERRNO"}
+    profile = json.dumps({"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [rule]})
+    host = HostConfig(init=init, security_opt=(f"seccomp={profile}",))
+    assert (await inside(node, "ls /proc/self/fd", host)).split() == ["0", "1", "2", "3"]

@@ -72,14 +72,13 @@ class Program(NamedTuple):
     environment: dict[str, str]
     tty: bool
 
-    def execute(self, init: bool, preserved: int = 0) -> NoReturn:
+    def execute(self, init: bool, held: tuple[int, ...] = ()) -> NoReturn:
         """Replace this process by the program, or with `init` by an init process and its child.
 
-        `preserved`: the number of descriptors after stderr that the program inherits.
+        `held`: the descriptors that an init process has to close.
         """
         if init:
-            pid_one.become(self.tty, self.environment)
-        sc.close_on_exec_from(3 + preserved)
+            pid_one.become(self.tty, self.environment, held)
         execute(self.path, self.args, self.environment)
 
 
@@ -180,12 +179,16 @@ class Child:
             sc.mount_setattr(root, sc.MOUNT_ATTR_RDONLY)
         os.umask(0o022)
         apparmor.set()
+        # Do this before the container's seccomp filter and its limit of open files apply.
+        held = tuple(fd for fd in (stage.report, stage.users) if fd >= 0)
+        sc.close_on_exec_from(3 + (gate.preserved if gate else 0))
+        if plan.init and gate is None:
+            sc.close_all_but(*held)
         program = self._prepare(process, account, directory, stage.filter, stage.users)
         if gate is None:
-            program.execute(plan.init)
+            program.execute(plan.init, held)
         else:
-            preserved = gate.preserved
-            gate.execute_after_start(stage.report, lambda: program.execute(plan.init, preserved))
+            gate.execute_after_start(stage.report, lambda: program.execute(plan.init))
 
     def _from_outside(self, stage: StartContext) -> tuple[int, mounts.Sources, Callable[[], None]]:
         """Open the container's root and the sources of its mounts, and enter its network namespace.
@@ -259,8 +262,9 @@ class Child:
         user_ns = container if process.mapping.uids else -1
         account = process_setup.account_in(process)
         apparmor.set()
+        sc.close_on_exec_from(3 + preserved)
         program = self._prepare(process, account, process.cwd, filter_, user_ns)
-        program.execute(init=False, preserved=preserved)
+        program.execute(init=False)
 
     def _reset_process(self, process: Process, stdio: Stdio) -> None:
         """Reset the handling of signals, connect stdio, and set the OOM score."""

@@ -113,10 +113,11 @@ class _Code:
         return bytes(self._code)
 
 
-def become(tty: bool, environment: dict[str, str]) -> None:
+def become(tty: bool, environment: dict[str, str], held: tuple[int, ...]) -> None:
     """Fork, and return in the child. The calling process becomes the init process.
 
-    The child first waits until the init process is ready.
+    The child first waits until the init process is ready. `held` are all open descriptors after
+    stderr; they must close at an exec.
     """
     sc.prctl(sc.PR_SET_DUMPABLE, 0)
     if os.getpid() != 1:  # in a shared pid namespace, orphans would go to another process
@@ -137,7 +138,7 @@ def become(tty: bool, environment: dict[str, str]) -> None:
     with contextlib.suppress(OSError):
         if os.uname().machine == "x86_64" and sys.maxsize > 1 << 32:
             _execute(program(child, busy), busy, environment)
-    _serve(child)
+    _serve(child, (*held, ready, busy))
 
 
 def _execute(file: bytes, kept: int, environment: dict[str, str]) -> None:
@@ -154,14 +155,14 @@ def _execute(file: bytes, kept: int, environment: dict[str, str]) -> None:
     # The kernel executes no file that is open for writing.
     copy = os.open(f"/proc/self/fd/{fd}", os.O_RDONLY | os.O_CLOEXEC)
     os.close(fd)
-    sc.close_on_exec_from(3)
     os.set_inheritable(kept, True)
     os.execve(copy, ["shoal-init"], environment)
 
 
-def _serve(child: int) -> None:
+def _serve(child: int, held: tuple[int, ...]) -> None:
     sc.set_name("shoal-init")
-    sc.close_range(3)
+    for fd in held:
+        os.close(fd)
     waited = signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}
     while True:
         number = signal.sigwait(waited)
