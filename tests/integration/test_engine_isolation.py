@@ -479,3 +479,12 @@ async def test_a_seccomp_profile_need_not_allow_close_range(node: EngineNode, in
     profile = json.dumps({"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [rule]})
     host = HostConfig(init=init, security_opt=(f"seccomp={profile}",))
     assert (await inside(node, "ls /proc/self/fd", host)).split() == ["0", "1", "2", "3"]
+
+
+async def test_a_tmpfs_within_a_tmpfs_is_writable_for_all(node: EngineNode, tmp_path: Path) -> None:
+    root = busybox_root(tmp_path / "nested")
+    for path in ("dev/shm", "run/app"):
+        (root / path).mkdir(0o755, parents=True)
+    node.images.add("nested", (root,), ImageConfig(env=("PATH=/bin",)))
+    host = HostConfig(tmpfs={"/dev/shm": "size=1m", "/run": "", "/run/app": ""})
+    assert await inside(node, "touch /dev/shm/x /run/app/x", host, image="nested", user="app") == ""

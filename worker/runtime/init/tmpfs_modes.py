@@ -16,7 +16,12 @@ def inherited(plan: Plan, root: int) -> dict[int, str]:
     """
     found = {}
     for index, mount in enumerate(plan.mounts):
-        if mount.kind == "tmpfs" and not mount.copies_up and "mode" not in dict(mount.data):
+        if mount.kind != "tmpfs" or mount.copies_up or "mode" in dict(mount.data):
+            continue
+        above = [one for one in plan.mounts[:index] if mount.target.startswith(f"{one.target}/")]
+        if above and above[-1].kind == "tmpfs" and not above[-1].copies_up:
+            found[index] = "1777"  # the image's directory is hidden already, as /dev/shm is
+        else:
             with contextlib.suppress(OSError):  # there is no such directory
                 found[index] = f"{_mode(root, mount.target, plan.lower):o}"
     return found
