@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from common.errors import Invalid, NotSupported, ShoalError
-from common.model.container import ContainerCreate, HostConfig
+from common.model.container import ContainerCreate, DeviceMapping, HostConfig
 from common.model.image import ImageConfig
 from common.model.mounts import Mount, VolumeOptions
 from common.model.task import Ulimit
@@ -488,3 +488,8 @@ async def test_a_tmpfs_within_a_tmpfs_is_writable_for_all(node: EngineNode, tmp_
     node.images.add("nested", (root,), ImageConfig(env=("PATH=/bin",)))
     host = HostConfig(tmpfs={"/dev/shm": "size=1m", "/run": "", "/run/app": ""})
     assert await inside(node, "touch /dev/shm/x /run/app/x", host, image="nested", user="app") == ""
+
+
+async def test_a_device_can_replace_a_usual_one(node: EngineNode) -> None:
+    device = DeviceMapping(path_on_host="/dev/urandom", path_in_container="/dev/random")
+    assert await inside(node, "stat -c %t:%T /dev/random", HostConfig(devices=(device,))) == "1:9\n"

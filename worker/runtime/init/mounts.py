@@ -460,11 +460,16 @@ def make_node(directory: int, name: str, node: Device) -> None:
 
 
 def make_devices(plan: Plan, root: int) -> None:
-    """Create the device files that the container has in addition to the usual ones."""
+    """Create the plan's device files. With other numbers, they replace the usual ones."""
+    kinds = {mount.target: mount.kind for mount in plan.mounts}
+    own_dev = kinds.get("/dev") == "tmpfs"
+    usual = {node.path for node in _NODES if own_dev and node.path not in kinds}
     for device in plan.devices:
         parent, name = os.path.split(device.path)
         directory = secure_join.open_target(root, parent, directory=True)
         try:
+            if device.path in usual and device[:4] not in (node[:4] for node in _NODES):
+                os.unlink(name, dir_fd=directory)
             with contextlib.suppress(FileExistsError):
                 # A descriptor that was opened with O_PATH can be used as `dir_fd`.
                 make_node(directory, name, device)
