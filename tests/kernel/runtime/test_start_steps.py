@@ -1,6 +1,7 @@
 """Takes single steps of a container's start, in a child with its own mount namespace."""
 
 import os
+import stat
 from collections.abc import Callable
 from pathlib import Path
 
@@ -8,7 +9,7 @@ import pytest
 
 from worker.runtime import oci_plan, secure_join
 from worker.runtime import syscalls as sc
-from worker.runtime.init import container_init, mounts
+from worker.runtime.init import container_init, mounts, process_setup
 from worker.runtime.oci import bundle
 
 pytestmark = pytest.mark.root
@@ -51,3 +52,15 @@ def test_a_mount_over_the_containers_cgroup_stays_in_the_container(
         return os.listdir(own)
 
     assert in_child(steps) == "['content']"
+
+
+def test_the_null_device_keeps_its_owner_if_the_container_has_none(tmp_path: Path) -> None:
+    def steps() -> int:
+        os.mknod(tmp_path / "null", stat.S_IFCHR | 0o666, os.makedev(1, 3))
+        for fd in range(3):
+            os.dup2(os.open(tmp_path / "null", os.O_RDWR), fd)
+        os.chroot(tmp_path)
+        process_setup.own_stdio(1000)
+        return os.fstat(0).st_uid
+
+    assert in_child(steps) == "0"

@@ -168,10 +168,9 @@ def own_stdio(uid: int) -> None:
 
     Otherwise, programs could not open /dev/stdout again.
     """
-    null = os.stat("/dev/null") if os.path.exists("/dev/null") else None
     for fd in range(3):
         info = os.fstat(fd)
-        if null is not None and info.st_rdev == null.st_rdev and stat.S_ISCHR(info.st_mode):
+        if info.st_rdev == os.makedev(1, 3) and stat.S_ISCHR(info.st_mode):
             continue
         if info.st_uid != uid:
             # The owner of some files cannot be changed, such as pipes of another user namespace.
