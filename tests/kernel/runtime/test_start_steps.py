@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from worker.runtime import oci_plan, secure_join
+from worker.runtime import capabilities, cgroups, oci_plan, secure_join, user_lookup
 from worker.runtime import syscalls as sc
 from worker.runtime.init import container_init, mounts, process_setup
 from worker.runtime.oci import bundle
@@ -64,3 +64,22 @@ def test_the_null_device_keeps_its_owner_if_the_container_has_none(tmp_path: Pat
         return os.fstat(0).st_uid
 
     assert in_child(steps) == "0"
+
+
+def test_a_working_directory_can_be_closed_to_root(tmp_path: Path) -> None:
+    """NFS servers treat root like this."""
+    (tmp_path / "own").mkdir(0o700)
+    os.chown(tmp_path / "own", 1000, 1000)
+    (tmp_path / "program").touch(0o755)
+    tmp_path.chmod(0o755)
+
+    def steps() -> str:
+        left = capabilities.own() & ~capabilities.mask(["CAP_DAC_OVERRIDE", "CAP_DAC_READ_SEARCH"])
+        sc.set_capabilities(left, left, 0)
+        child = container_init.Child(cgroups.detect())
+        os.chroot(tmp_path)
+        process = PLAN.process._replace(args=("/program",), tty=True)
+        child._prepare(process, user_lookup.Account(1000, 1000, (), "/"), "/own", b"", -1)
+        return os.getcwd()
+
+    assert in_child(steps) == "/own"

@@ -5,7 +5,7 @@ program `shoal-runtime`. The child runs Python with a copy of the parent's memor
 with exec or `os._exit`.
 """
 
-import errno
+import contextlib
 import os
 import resource
 import signal
@@ -290,15 +290,10 @@ class Child:
         Return the program to execute.
         """
         os.umask(process.umask)
-        try:
-            os.chdir(directory)
-        except OSError as error:
-            text = f"working directory {directory}: {error.strerror}"
-            raise OSError(error.errno, text) from error
-        # The path begins with "(unreachable)" if the directory is outside the root
-        # (CVE-2024-21626).
-        if not os.getcwd().startswith("/"):
-            raise OSError(errno.ENOENT, f"the working directory {directory} is outside the root")
+        entered = False
+        with contextlib.suppress(PermissionError):  # NFS may refuse root, but admit the user
+            process_setup.enter_cwd(directory)
+            entered = True
         # Set the limit of open files only now. This process may still have the many descriptors of
         # the shim process. If they exceeded the limit, the steps above could open no files.
         resource.setrlimit(resource.RLIMIT_NOFILE, self.open_files)
@@ -316,6 +311,8 @@ class Child:
         if filter_ and not process.no_new_privileges:
             sc.load_seccomp(filter_)
         self._drop(process, account)
+        if not entered:
+            process_setup.enter_cwd(directory)
         if process.no_new_privileges:
             sc.prctl(sc.PR_SET_NO_NEW_PRIVS, 1)
             if filter_:

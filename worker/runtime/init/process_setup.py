@@ -115,6 +115,17 @@ def make_cwd(path: str) -> str:
     return path
 
 
+def enter_cwd(directory: str) -> None:
+    try:
+        os.chdir(directory)
+    except OSError as error:
+        text = f"working directory {directory}: {error.strerror}"
+        raise OSError(error.errno, text) from error
+    # The path begins with "(unreachable)" if the directory is outside the root (CVE-2024-21626).
+    if not os.getcwd().startswith("/"):
+        raise OSError(errno.ENOENT, f"the working directory {directory} is outside the root")
+
+
 def write_sysctls(plan: Plan, directory: int) -> None:
     """Write the container's sysctls.
 

@@ -92,7 +92,10 @@ def _try(
     if not os.path.isdir(process.cwd):  # it must not be created in a volume that is in use
         unknown = (*unknown, *(os.path.realpath(mount.target) for mount in plan.mounts))
         need(process.cwd)
-    os.chdir(process_setup.make_cwd(process.cwd))
+    process_setup.make_cwd(process.cwd)
+    if account.uid and not os.access(process.cwd, os.X_OK):
+        raise _Undecided  # NFS may refuse root, but admit the user
+    os.chdir(process.cwd)
     # In a user namespace, files have other owners. Other runtimes keep capabilities until the exec.
     if not (process.mapping.uids or plan.runtime):
         os.setgroups(account.groups)
