@@ -1,5 +1,6 @@
 """Takes single steps of a container's start, in a child with its own mount namespace."""
 
+import ctypes
 import os
 import stat
 from collections.abc import Callable
@@ -83,3 +84,13 @@ def test_a_working_directory_can_be_closed_to_root(tmp_path: Path) -> None:
         return os.getcwd()
 
     assert in_child(steps) == "/own"
+
+
+def test_a_process_that_has_dropped_its_capabilities_is_not_dumpable() -> None:
+    def steps() -> int:
+        process = PLAN.process._replace(tty=True)
+        child = container_init.Child(cgroups.detect())
+        child._prepare(process, user_lookup.Account(0, 0, (), "/"), "/", b"", -1)
+        return ctypes.CDLL(None).prctl(3, 0, 0, 0, 0)  # PR_GET_DUMPABLE
+
+    assert in_child(steps) == "0"

@@ -289,6 +289,9 @@ class Child:
 
         Return the program to execute.
         """
+        # Until the exec, this process has the shim's memory and descriptors. Without capabilities,
+        # nothing else hides them from containers in the same pid namespace.
+        sc.prctl(sc.PR_SET_DUMPABLE, 0)
         os.umask(process.umask)
         entered = False
         with contextlib.suppress(PermissionError):  # NFS may refuse root, but admit the user
