@@ -12,7 +12,7 @@ import pytest
 from common.errors import Invalid, NotSupported, ShoalError
 from common.model.container import ContainerCreate, DeviceMapping, HostConfig
 from common.model.image import ImageConfig
-from common.model.mounts import Mount, VolumeOptions
+from common.model.mounts import Mount, TmpfsOptions, VolumeOptions
 from common.model.task import Ulimit
 from tests.support.fake_node import RUNTIME, EngineNode, busybox_root, engine_node, own_words
 from tests.support.inside import begin, inside, status
@@ -288,6 +288,23 @@ async def test_resource_limits_apply_inside_a_container(node: EngineNode) -> Non
     assert "made" not in (await inside(node, bomb, HostConfig(pids_limit=10))).splitlines()[-1:]
 
 
+async def test_a_read_only_container_can_write_to_its_tmpfs_mounts(node: EngineNode) -> None:
+    host = HostConfig(
+        readonly_rootfs=True,
+        tmpfs={"/scratch": "size=64k"},
+        mounts=(
+            Mount(type="tmpfs", target="/opt", tmpfs_options=TmpfsOptions(mode=0o700)),
+        ),
+    )  # fmt: skip
+    script = (
+        "touch /x || echo root-ro; touch /scratch/y && echo scratch; stat -c %a /opt; "
+        "head -c 100k /dev/zero > /scratch/big || echo full"
+    )
+    text = await inside(node, script, host)
+    words = [line for line in text.splitlines() if ":" not in line]
+    assert words == ["root-ro", "scratch", "700", "full"]
+
+
 async def test_binds_and_volumes_are_mounted_in_a_container(
     node: EngineNode, tmp_path: Path
 ) -> None:
@@ -481,6 +498,20 @@ async def test_a_seccomp_profile_need_not_allow_close_range(node: EngineNode, in
     assert (await inside(node, "ls /proc/self/fd", host)).split() == ["0", "1", "2", "3"]
 
 
+async def test_another_user_can_start_a_script_that_only_root_may_execute(
+    node: EngineNode, tmp_path: Path
+) -> None:
+    script = tmp_path / "start"
+    script.write_text("#!/bin/sh\ngrep -q 'CapPrm:.0*$' /proc/$$/status\n")
+    script.chmod(0o744)
+    host = HostConfig(binds=(f"{script}:/start",))
+    body = ContainerCreate(image="busybox", cmd=("/start",), user="app", host_config=host)
+    ref = await node.engine.create(body, owner="task")
+    await node.engine.try_start(ref)
+    await node.engine.start(ref)
+    assert await node.engine.wait(ref) == 0
+
+
 async def test_a_tmpfs_within_a_tmpfs_is_writable_for_all(node: EngineNode, tmp_path: Path) -> None:
     root = busybox_root(tmp_path / "nested")
     for path in ("dev/shm", "run/app"):
@@ -493,3 +524,16 @@ async def test_a_tmpfs_within_a_tmpfs_is_writable_for_all(node: EngineNode, tmp_
 async def test_a_device_can_replace_a_usual_one(node: EngineNode) -> None:
     device = DeviceMapping(path_on_host="/dev/urandom", path_in_container="/dev/random")
     assert await inside(node, "stat -c %t:%T /dev/random", HostConfig(devices=(device,))) == "1:9\n"
+
+
+@pytest.mark.built_in
+async def test_a_trial_refuses_a_script_that_its_user_cannot_read(
+    node: EngineNode, tmp_path: Path
+) -> None:
+    script = tmp_path / "start"
+    script.write_text("#!/bin/sh\n")
+    script.chmod(0o700)
+    host = HostConfig(binds=(f"{script}:/start",))
+    body = ContainerCreate(image="busybox", cmd=("/start",), user="app", host_config=host)
+    with pytest.raises(Invalid, match="permission denied"):
+        await node.engine.try_start(await node.engine.create(body, owner="task"))

@@ -14,7 +14,7 @@ import os
 from worker.runtime import syscalls as sc
 from worker.runtime.plan import Ids, Mapping
 
-_NO_SETUID_FIXUP = 4  # secure bit: keep the capabilities if the user for access to files changes
+NO_SETUID_FIXUP = 4  # secure bit: keep the capabilities if the user for access to files changes
 
 
 class UserNamespaces:
@@ -75,5 +75,5 @@ def host_id(ids: Ids, number: int) -> int:
 
 def act_as_root(mapping: Mapping) -> None:
     """Let files that this process creates from now on belong to the container's root."""
-    sc.prctl(sc.PR_SET_SECUREBITS, _NO_SETUID_FIXUP)
+    sc.prctl(sc.PR_SET_SECUREBITS, NO_SETUID_FIXUP)
     sc.set_file_ids(host_id(mapping.uids, 0), host_id(mapping.gids, 0))

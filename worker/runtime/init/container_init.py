@@ -184,7 +184,7 @@ class Child:
         sc.close_on_exec_from(3 + (gate.preserved if gate else 0))
         if plan.init and gate is None:
             sc.close_all_but(*held)
-        program = self._prepare(process, account, directory, stage.filter, stage.users)
+        program = self._prepare(process, account, directory, stage.filter, stage.users, plan.init)
         if gate is None:
             program.execute(plan.init, held)
         else:
@@ -284,6 +284,7 @@ class Child:
         directory: str,
         filter_: bytes,
         user_ns: int,
+        init: bool = False,
     ) -> "Program":
         """Set the working directory, limits, user, capabilities and seccomp filter of the process.
 
@@ -313,7 +314,7 @@ class Child:
             sc.setns(user_ns, sc.CLONE_NEWUSER)
         if filter_ and not process.no_new_privileges:
             sc.load_seccomp(filter_)
-        self._drop(process, account)
+        self._drop(process, account, init)
         if not entered:
             process_setup.enter_cwd(directory)
         if process.no_new_privileges:
@@ -323,7 +324,7 @@ class Child:
         path = find_executable(process.args[0], environment.get("PATH", ""))
         return Program(path, process.args, environment, process.tty)
 
-    def _drop(self, process: Process, account: users.Account) -> None:
+    def _drop(self, process: Process, account: users.Account, init: bool) -> None:
         caps = Capabilities(*(kind & self._available for kind in process.capabilities))
         for bit in range(self._last_capability + 1):
             if not caps.bounding >> bit & 1:
@@ -337,7 +338,7 @@ class Child:
         permitted, effective = caps.permitted, caps.effective
         # The kernel refuses ambient capabilities that are not inheritable. `runc spec` lists some.
         ambient = caps.ambient & caps.inheritable & caps.permitted
-        if not root:  # as in Docker, users other than root get only ambient capabilities
+        if not (root or process_setup.keeps_capabilities(process, init)):
             permitted = effective = ambient
         sc.set_capabilities(effective, permitted, caps.inheritable)
         sc.prctl(sc.PR_CAP_AMBIENT, sc.PR_CAP_AMBIENT_CLEAR_ALL)

@@ -69,6 +69,15 @@ def account_in(process: Process, root: str = "/") -> user_lookup.Account:
     )
 
 
+def keeps_capabilities(process: Process, init: bool) -> bool:
+    """Whether a user other than root has the container's capabilities until the exec, as with runc.
+
+    An init process might keep them for good. And with `no_new_privileges`, the kernel would let
+    file capabilities bring them back.
+    """
+    return not (init or process.no_new_privileges)
+
+
 def available_names() -> list[str]:
     """Return the names of the capabilities that this machine can give."""
     own = capabilities.own()

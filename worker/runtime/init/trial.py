@@ -11,13 +11,14 @@ import resource
 import signal
 from typing import Any, NamedTuple
 
-from worker.runtime import oci_plan, secure_join
+from worker.runtime import capabilities, oci_plan, secure_join, userns
 from worker.runtime import syscalls as sc
 from worker.runtime.init import executable_format, mounts, process_setup, tmpfs_modes
 from worker.runtime.init.exec import TRIAL_S, VERDICT, NotExecutable, find_executable, tell
 from worker.runtime.plan import Plan, Process
 
 _KERNELS = ("/proc", "/sys", "/dev")
+_FILE_ACCESS = capabilities.mask(["CAP_DAC_OVERRIDE", "CAP_DAC_READ_SEARCH"])
 _STRING_MAX = 32 * resource.getpagesize()  # the kernel's limit for one argument or variable
 
 
@@ -96,8 +97,11 @@ def _try(
     if account.uid and not os.access(process.cwd, os.X_OK):
         raise _Undecided  # NFS may refuse root, but admit the user
     os.chdir(process.cwd)
-    # In a user namespace, files have other owners. Other runtimes keep capabilities until the exec.
+    # In a user namespace, files have other owners. Other runtimes have their own rules.
     if not (process.mapping.uids or plan.runtime):
+        keeps = process_setup.keeps_capabilities(process, plan.init)
+        if keeps and process.capabilities.effective & _FILE_ACCESS:
+            sc.prctl(sc.PR_SET_SECUREBITS, userns.NO_SETUID_FIXUP)
         os.setgroups(account.groups)
         os.setresgid(account.gid, account.gid, account.gid)
         os.setresuid(account.uid, account.uid, account.uid)
@@ -111,6 +115,16 @@ def _try(
         if not os.path.exists(interpreter):
             text = f"no such file or directory (its interpreter {interpreter!r} is missing)"
             raise NotExecutable(127, f"exec {path}: {text}")
+        if os.getuid():
+            _try_script(path)
+
+
+def _try_script(path: str) -> None:
+    """Check that the interpreter, which has no capabilities, can read `path` if it is a script."""
+    with open(path, "rb") as file:
+        sc.set_capabilities(0, 0, 0)
+        if file.read(2) == b"#!" and not os.access(path, os.R_OK):
+            raise NotExecutable(126, f"exec {path}: permission denied")
 
 
 def _is_below(path: str, directories: tuple[str, ...]) -> bool:
