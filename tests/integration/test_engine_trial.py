@@ -10,7 +10,7 @@ import pytest
 from common.errors import Invalid
 from common.model.container import ContainerCreate, HostConfig
 from lab.api import wait_until
-from tests.integration.test_engine_secrets import node, printed  # noqa: F401
+from tests.integration.test_engine_secrets import KEY, node, printed  # noqa: F401
 from tests.support.fake_node import EngineNode
 from worker.engine import trial_start
 
@@ -45,3 +45,13 @@ async def test_a_trial_that_fails_itself_refuses_nothing(node: EngineNode, caplo
     pid = node.engine.shim_pid
     children = Path(f"/proc/{pid}/task/{pid}/children")
     await asyncio.to_thread(wait_until, lambda: not children.read_text(), "it is reaped", 30)  # noqa: TID251
+
+
+async def test_a_trial_creates_no_file_for_a_secret_in_a_bind(node, tmp_path: Path) -> None:  # noqa: F811
+    (tmp_path / "live").mkdir()
+    host = HostConfig(binds=(f"{tmp_path}/live:/run/secrets",))
+    body = ContainerCreate(image="busybox", cmd=("true",), host_config=host)
+    ref = await node.engine.create(body, files=(KEY,), owner="task")
+    await node.engine.fill(ref, [b"sesame"])
+    await node.engine.try_start(ref)
+    assert os.listdir(tmp_path / "live") == []

@@ -47,7 +47,9 @@ def unknown_targets(container: Container, unmounted: set[str], *, remapped: bool
     """
     mounts = container.record.mounts
     live = tuple(f"{one.destination}/" for one in mounts if one.type in ("volume", "bind"))
-    return [f"/etc/{name}" for name in FILES] + [
+    files = [f"/etc/{name}" for name in FILES]
+    files += [one.destination for one in container.record.files if one.destination.startswith(live)]
+    return files + [
         point.destination
         for point in mounts
         if point.name in unmounted
