@@ -480,6 +480,60 @@ def test_every_view_fits_a_phone(page, view):
     expect(page.get_by_role("alert")).to_have_count(0)
 
 
+def test_a_page_without_its_connection_does_not_call_the_cluster_healthy(context, link):
+    page = context.new_page()
+    page.add_init_script(
+        "WebSocket = class extends WebSocket { constructor(url) { super(url, ['wrong']); } }"
+    )
+    page.goto(link.partition("#")[0])
+    expect(page.get_by_text("Out of date")).to_be_visible()
+    expect(page.get_by_role("heading", level=1)).not_to_contain_text("healthy")
+    go(page, "problems")
+    expect(page.get_by_role("heading", level=1)).to_have_text("Problems are unknown")
+    page.close()
+
+
+def test_a_plan_does_not_count_for_what_was_typed_while_it_was_made(page):
+    go(page, "stacks/typed")
+    editor, held = page.get_by_label("Compose file"), []
+    editor.fill(f"services: {{one: {{image: '{IMAGE}:1'}}}}")
+    page.route("**/stack/typed", lambda route: held.append(route))
+    page.get_by_role("button", name="Show the plan").click()
+    editor.fill(f"services: {{other: {{image: '{IMAGE}:1'}}}}")
+    wait_until(lambda: page.title() and held, "the plan is asked for", 30)
+    held[0].continue_()
+    expect(page.get_by_role("button", name="Show the plan")).to_be_enabled()
+    expect(page.get_by_role("alert")).to_have_count(0)
+    expect(page.get_by_role("button", name="Deploy")).to_be_disabled()
+
+
+def test_a_label_stays_that_was_added_while_the_dialog_was_open(page, machine):
+    go(page, "nodes/m1")
+    page.get_by_role("button", name="Label").click()
+    page.get_by_label("Labels, one per line").fill("zone=a")
+    node = machine.api.get("/nodes/m1")
+    spec = node["Spec"] | {"Labels": {"db": "yes"}}
+    machine.api.post(f"/nodes/{node['ID']}/update", spec, version=node["Version"]["Index"])
+    page.get_by_role("dialog").get_by_role("button", name="Label").click()
+    expect(page.get_by_role("dialog")).to_have_count(0)
+    assert machine.api.get("/nodes/m1")["Spec"]["Labels"] == {"db": "yes", "zone": "a"}
+
+
+def test_the_user_chooses_among_nodes_with_one_name(page, machine, cluster):
+    second, old = cluster.machines[1], machine.api.get("/nodes/m2")["ID"]
+    second.api.post("/swarm/leave")
+    token = machine.api.get("/swarm")["JoinTokens"]["Worker"]
+    address = machine.api.get("/nodes/m1")["ManagerStatus"]["Addr"]
+    second.api.post("/swarm/join", {"RemoteAddrs": [address], "JoinToken": token})
+    go(page, "nodes/m2")
+    expect(page.get_by_role("heading", level=1)).to_have_text("2 nodes are named m2")
+    page.get_by_role("link", name=old).click()
+    page.get_by_role("button", name="Remove", exact=True).click()
+    page.get_by_role("dialog").get_by_role("button", name="Remove").click()
+    expect(page.get_by_text(f"There is no node {old}")).to_be_visible()
+    assert machine.api.get("/nodes/m2")["Status"]["State"] == "ready"
+
+
 def test_the_tasks_of_a_dead_node_are_lost(page, cluster):
     go(page, "services/far")
     expect(page.get_by_role("row", name="running")).to_have_count(2)

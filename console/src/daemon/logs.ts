@@ -5,7 +5,7 @@ import { LogReader, type LogLine } from "./log_lines";
 import { openStream, type Stream } from "./streams";
 import type { Service, Task } from "./types";
 
-const LINES_MAX = 100_000; // maximum number of lines in memory; the oldest are removed
+export const LINES_MAX = 100_000; // maximum number of lines in memory; the oldest are removed
 
 export interface LogSource {
   kind: "services" | "tasks" | "containers";

@@ -43,7 +43,7 @@ export function Backups({ stack }: { stack?: string }): JSX.Element | null {
   const own = new Set([...services.values()].filter((row) => row.Stack === stack).map((row) => row.Name));
   const covered = (data?.Covered ?? []).filter((one) => stack === undefined || one.Stack === stack);
   const uncovered = (data?.Uncovered ?? []).filter((one) => stack === undefined || one.Services.some((name) => own.has(name)));
-  if (stack !== undefined && covered.length + uncovered.length === 0) return null;
+  if (stack !== undefined && covered.length + uncovered.length === 0 && error === "") return null;
   return (
     <section>
       <h2>Backups</h2>

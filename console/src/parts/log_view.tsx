@@ -3,7 +3,7 @@
 import type { ComponentChildren, JSX } from "preact";
 import { useEffect, useLayoutEffect, useMemo, useRef, useState } from "preact/hooks";
 import type { LogLine } from "../daemon/log_lines";
-import { joined, readLog, type LogSource } from "../daemon/logs";
+import { joined, LINES_MAX, readLog, type LogSource } from "../daemon/logs";
 import { ErrorText, FilterField } from "./basics";
 import { counted, localTime } from "./format";
 
@@ -103,6 +103,7 @@ function useLines(sources: LogSource[], since: string): typeof NO_LINES {
 
     function onLines(lines: LogLine[]): void {
       for (const line of lines) fresh.push(line);
+      if (fresh.length > 2 * LINES_MAX) fresh = joined([], fresh); // a hidden tab gets no frames
       if (frame === 0) frame = requestAnimationFrame(draw);
     }
 

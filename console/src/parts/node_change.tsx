@@ -67,9 +67,19 @@ const parseLabels = (text: string): Record<string, string> =>
       }),
   );
 
+type Labels = Record<string, string>;
+
+/** Apply to `now` only what the user has changed in `shown`, because others may have changed labels meanwhile. */
+const edited = (now: Labels, shown: Labels, typed: Labels): Labels =>
+  Object.fromEntries([
+    ...Object.entries(now).filter(([name]) => shown[name] === typed[name]),
+    ...Object.entries(typed).filter(([name]) => shown[name] !== typed[name]),
+  ]);
+
 export function NodeChange(props: { node: NodeRow; kind: NodeAction; onClose(): void }): JSX.Element {
   const { node, kind, onClose } = props;
   const { title, action, about } = CHANGES[kind];
+  const [shown] = useState(node.Labels);
   const [labels, setLabels] = useState(
     Object.entries(node.Labels)
       .map(([name, value]) => `${name}=${value}`)
@@ -79,7 +89,7 @@ export function NodeChange(props: { node: NodeRow; kind: NodeAction; onClose(): 
     if (kind === "remove") return remove<T>(`/nodes/${node.ID}`); // refused if it is up again
     const { Spec: spec, Version: version } = await get<NodeObject>(`/nodes/${node.ID}`);
     const changed = { ...spec };
-    if (kind === "label") changed.Labels = parseLabels(labels);
+    if (kind === "label") changed.Labels = edited(spec.Labels ?? {}, shown, parseLabels(labels));
     else if (kind === "promote" || kind === "demote")
       changed.Role = kind === "promote" ? "manager" : "worker";
     else changed.Availability = kind;

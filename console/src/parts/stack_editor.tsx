@@ -50,7 +50,8 @@ export function StackEditor(props: {
   const [source, setSource] = useState(base);
   const [isEdited, setEdited] = useState(false);
   const [message, setMessage] = useState("");
-  const [plan, setPlan] = useState<Planned>();
+  const [planned, setPlan] = useState<Planned & { source: string }>();
+  const plan = planned?.source === source ? planned : undefined; // the user may type while it is made
   const [done, setDone] = useState<Deployed>();
   const [error, setError] = useState("");
   const [isBusy, setBusy] = useState(false);
@@ -74,7 +75,7 @@ export function StackEditor(props: {
   }
 
   async function showPlan(): Promise<void> {
-    setPlan(await deployStack<Planned>(name, { source, dryRun: true }));
+    setPlan({ ...(await deployStack<Planned>(name, { source, dryRun: true })), source });
     setDone(undefined);
   }
 

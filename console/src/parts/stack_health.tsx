@@ -30,6 +30,7 @@ export function StackHealth(props: { name: string; rows: readonly ServiceRow[]; 
   if (hasFailedDeployment(name, cluster))
     return <State name="error">deployment failed{count > 0 && `, ${count} of ${rows.length} unhealthy`}</State>;
   if (count > 0) return <State name="error">{count} of {rows.length} unhealthy</State>;
+  if (cluster.lost !== "") return <State name="unknown" />;
   if (rows.length === 0) return <State name="shutdown">no services</State>;
   if (props.isDeploying === true || rows.some(isUpdating)) return <State name="updating" />;
   const warnings = cluster.problems.filter(

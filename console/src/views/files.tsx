@@ -114,7 +114,7 @@ function Versions({ kind, file }: { kind: Kind; file: StoredFile }): JSX.Element
 
 /** Encode text as base64, as the API expects the content of secrets and configs. */
 const encoded = (text: string): string =>
-  btoa(String.fromCharCode(...new TextEncoder().encode(text)));
+  btoa(Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join(""));
 
 function NewVersion(props: { kind: Kind; name: string; onClose(): void }): JSX.Element {
   const { kind, name, onClose } = props;

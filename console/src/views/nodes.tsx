@@ -15,6 +15,7 @@ import { NodeCards, useNodeUsage } from "../parts/node_cards";
 import { CHANGES, NodeChange, type NodeAction } from "../parts/node_change";
 import { Tasks } from "../parts/tasks";
 import { stacksText, useRights } from "../rights";
+import { hrefOf } from "../route";
 import { ProblemCards } from "./problems";
 import { VolumeTable } from "./volumes";
 
@@ -51,10 +52,12 @@ export function Nodes(): JSX.Element {
 export function Node({ name }: { name: string }): JSX.Element {
   const cluster = useCluster();
   const { may, stacks } = useRights();
-  const node = [...cluster.nodes.values()].find((each) => each.Name === name || each.ID === name);
+  const found = [...cluster.nodes.values()].filter((each) => each.Name === name || each.ID === name);
+  const [node] = found;
   const [change, setChange] = useState<NodeAction>();
   const usage = useNodeUsage();
   if (node === undefined) return <Empty>There is no node {name}.</Empty>;
+  if (found.length > 1) return <Namesakes name={name} nodes={found} />;
   const series = usage.data?.[node.ID];
   const isDown = node.State === "down";
   const offered: NodeAction[] = [
@@ -120,6 +123,27 @@ export function Node({ name }: { name: string }): JSX.Element {
       {change !== undefined && (
         <NodeChange node={node} kind={change} onClose={() => setChange(undefined)} />
       )}
+    </>
+  );
+}
+
+/** A machine that has joined again has the name of its former node, and buttons must not guess. */
+function Namesakes({ name, nodes }: { name: string; nodes: NodeRow[] }): JSX.Element {
+  return (
+    <>
+      <h1>
+        {nodes.length} nodes are named {name}
+      </h1>
+      <ul class="rows">
+        {nodes.map((node) => (
+          <li key={node.ID}>
+            <span>
+              <a href={hrefOf("nodes", node.ID)}>{node.ID}</a> <small>{`${node.Role}, ${node.Address}`}</small>
+            </span>
+            <State name={node.State} />
+          </li>
+        ))}
+      </ul>
     </>
   );
 }

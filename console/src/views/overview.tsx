@@ -41,7 +41,7 @@ export function Overview(): JSX.Element {
         <h1>
           Cluster {connection?.cluster}
           {problems.length === 0 ? (
-            !cluster.isTryingRoutes && <State name="healthy">healthy</State>
+            !cluster.isTryingRoutes && cluster.lost === "" && <State name="healthy">healthy</State>
           ) : (
             <State name={problems[0]!.Severity}>{counted(problems.length, "problem")}</State>
           )}

@@ -15,14 +15,14 @@ import { hrefOf } from "../route";
 const LAST_LINES = 5;
 
 export function Problems(): JSX.Element {
-  const { problems, isTryingRoutes } = useCluster();
-  const none = isTryingRoutes ? "Checking routes …" : "No problems";
+  const { problems, isTryingRoutes, lost } = useCluster();
+  const none = lost !== "" ? "Problems are unknown" : isTryingRoutes ? "Checking routes …" : "No problems";
   return (
     <>
       <header class="head">
         <h1>{problems.length === 0 ? none : counted(problems.length, "problem")}</h1>
       </header>
-      {problems.length === 0 && <Empty>All nodes are up, and all services are running.</Empty>}
+      {problems.length === 0 && lost === "" && <Empty>All nodes are up, and all services are running.</Empty>}
       <ProblemCards problems={problems} />
       <BackupNote />
     </>
