@@ -84,7 +84,7 @@ def pin_all(
         if isinstance(told, CliError) and when == "require":
             raise _refusal(image, told)
         if is_same and not isinstance(told, tuple):
-            if isinstance(told, ApiError) and told.status < 500:  # such as an expired login
+            if told is not None:
                 (warn or _warn)(
                     f"{spec['Name']} keeps its deployed image: cannot look up {image}: {told}"
                 )

@@ -94,7 +94,7 @@ def test_a_stack_keeps_its_digests_if_the_registry_does_not_answer(
     made = spec("gone:1")
     pin_all(Daemon(before), [made], "s", "always")
     assert made == before
-    assert capsys.readouterr().err == ""
+    assert "s_web keeps its deployed image: cannot look up gone:1" in capsys.readouterr().err
 
 
 def test_an_image_of_several_services_is_looked_up_once(
