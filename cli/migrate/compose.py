@@ -231,10 +231,13 @@ def _changed_mounts(spec: Json, container: Json) -> Iterator[str]:
 
 def _mismatches(spec: Json, container: Json, of_image: list[str]) -> Iterator[str]:
     """Yield where a service of `spec` would lack files or variables of `container`."""
+    covered = set(_sources(spec))
+    for kind, base in (("Secrets", "/run/secrets"), ("Configs", "/")):  # Compose mounts them
+        names = (one["File"]["Name"] for one in specs.container(spec).get(kind) or ())
+        covered |= {os.path.normpath(os.path.join(base, name)) for name in names}
     for mount in container["Mounts"] or ():
         source, target = mount.get("Name") or mount["Source"], mount["Destination"]
-        # Compose mounts secrets and configs read-only.
-        if target in _sources(spec) or not mount["RW"] or mount["Type"] == "tmpfs":
+        if target in covered or mount["Type"] == "tmpfs":
             continue
         if not re.fullmatch("[0-9a-f]{64}", source):
             yield f"has {source} at {target}, unlike its compose file: write that there"

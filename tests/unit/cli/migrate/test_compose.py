@@ -173,3 +173,16 @@ def test_a_move_does_not_start_an_image_that_was_pulled_or_built_later(tmp_path:
     docker.db["Image"] = "sha256:0"
     [problem] = obstacles.to_shoal(docker.world(), ["blog"])
     assert "`docker tag sha256:0 blog-db`" in problem
+
+
+def test_a_read_only_mount_must_be_in_the_compose_file(tmp_path: Path) -> None:
+    docker = Docker(tmp_path)
+    (tmp_path / "key").write_text("x")
+    text = FILE.replace("  db:\n", "  db:\n    secrets: [key]\n    configs: [site]\n", 1)
+    files = "\nsecrets: {key: {file: key}}\nconfigs: {site: {file: key}}\n"
+    (tmp_path / "compose.yaml").write_text(text + files)
+    for target in ("/run/secrets/key", "/site", "/certs"):
+        mount = {"Type": "bind", "Source": "/srv/x", "Destination": target, "RW": False}
+        docker.db["Mounts"].append(mount)
+    [problem] = obstacles.to_shoal(docker.world(), ["blog"])
+    assert "has /srv/x at /certs, unlike its compose file" in problem
