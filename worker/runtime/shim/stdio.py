@@ -241,18 +241,18 @@ class Relay:
                 viewer.connection.send(viewer.queue[0])
                 viewer.waiting -= len(viewer.queue.popleft()) - 1
         except BlockingIOError:
-            self._reactor.change(viewer.connection.fileno(), READ | WRITE)
-            return
+            pass
         except OSError:
             self._detach(viewer)
             return
-        if viewer.closing:
+        if viewer.closing and not viewer.queue:
             self._detach(viewer)
         else:
             self._reactor.change(viewer.connection.fileno(), self._viewer_interest(viewer))
 
     def _viewer_interest(self, viewer: Viewer) -> int:
-        return 0 if viewer.stdin and (self._early or self._input_queue) else READ
+        waits = viewer.stdin and not viewer.closing and (self._early or self._input_queue)
+        return (0 if waits else READ) | (WRITE if viewer.queue else 0)
 
     def _receive(self, viewer: Viewer) -> None:
         try:
@@ -322,8 +322,7 @@ class Relay:
 
     def _viewers_interest(self) -> None:
         for fd, viewer in self._viewers.items():
-            if not viewer.queue:
-                self._reactor.change(fd, self._viewer_interest(viewer))
+            self._reactor.change(fd, self._viewer_interest(viewer))
 
     def _close_input(self) -> None:
         if self._input >= 0 and self._input != self._terminal:

@@ -4,8 +4,9 @@ import errno
 import itertools
 import os
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
@@ -96,3 +97,42 @@ def test_output_is_logged_once_if_the_disk_refuses_a_write(
             logged += b"".join(frame.data for frame in frames(file.fileno()))
     assert next(calls) == 4
     assert logged == output
+
+
+class Attached(NamedTuple):
+    reactor: Reactor
+    client: socket.socket
+    stdin: int
+    stdout: int
+
+    def print(self, packets: int) -> None:
+        for _ in range(packets):
+            os.write(self.stdout, PACKET)
+            turn(self.reactor)
+
+
+@pytest.fixture
+def attached() -> Iterator[Attached]:
+    """The client of `run -i`, and the container's ends of its pipes."""
+    reactor = Reactor()
+    relay = Relay("c", reactor, UnwrittenOutput("/missing/output"), lambda: None)
+    (stdin, writer), (reader, stdout) = os.pipe2(os.O_NONBLOCK), os.pipe()
+    relay.connect({1: reader})
+    relay.connect_input(writer, close_at_end=True)
+    client, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
+    relay.attach(theirs, frozenset({1}), stdin=True)
+    with client, theirs, reactor._epoll:
+        yield Attached(reactor, client, stdin, stdout)
+        relay.finish()
+    os.close(stdin)
+    os.close(stdout)
+
+
+def test_the_input_of_a_client_that_reads_slowly_is_limited(attached: Attached) -> None:
+    attached.print(30)
+    sent = fill(attached.client, attached.reactor)
+    assert sent < 100
+    received = 0
+    while received < sent * len(PACKET[1:]):
+        received += len(os.read(attached.stdin, 4096))
+        turn(attached.reactor)
