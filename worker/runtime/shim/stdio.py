@@ -242,6 +242,9 @@ class Relay:
                 viewer.waiting -= len(viewer.queue.popleft()) - 1
         except BlockingIOError:
             pass
+        except ConnectionError:  # `_receive` detaches the client after the rest of its input
+            viewer.queue.clear()
+            viewer.waiting = 0
         except OSError:
             self._detach(viewer)
             return
@@ -257,7 +260,9 @@ class Relay:
     def _receive(self, viewer: Viewer) -> None:
         try:
             data = viewer.connection.recv(_READ_SIZE)
-        except BlockingIOError:
+        except (BlockingIOError, ConnectionResetError):
+            # A reset means that the client has left unread output. The kernel reports that once,
+            # and only then returns the last input.
             return
         except OSError:
             data = b""

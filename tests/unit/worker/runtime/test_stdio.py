@@ -136,3 +136,16 @@ def test_the_input_of_a_client_that_reads_slowly_is_limited(attached: Attached) 
     while received < sent * len(PACKET[1:]):
         received += len(os.read(attached.stdin, 4096))
         turn(attached.reactor)
+
+
+@pytest.mark.parametrize("unread", [0, 1, 30])
+def test_the_input_of_a_client_that_has_left_arrives_and_ends(
+    attached: Attached, unread: int
+) -> None:
+    attached.print(unread)
+    attached.client.send(b"\0last")
+    attached.client.close()
+    for _ in range(3):
+        turn(attached.reactor)
+    assert os.read(attached.stdin, 100) == b"last"
+    assert os.read(attached.stdin, 100) == b""
