@@ -31,6 +31,7 @@ _SPARE = 1 << 18  # bytes of a container's output that wait while the disk refus
 # After the container's end, read at most this many bytes from each output. A pipe can hold as many,
 # and another process may still write to it.
 _LAST_DRAIN = WIDEST
+_TIOCGPTPEER = 0x5441
 FIFOS = {STDOUT: "stdout.fifo", STDERR: "stderr.fifo"}
 
 
@@ -107,6 +108,7 @@ class Relay:
         self._input_queue = b""
         self._close_input_at_end = False
         self._terminal = -1
+        self._slave = -1  # the container's end of the terminal; see `_keep_terminal`
         self._held = False
         self._early = False  # clients have attached before the start; their input is not read yet
         self._ending = False  # whether to close stdin after the waiting input is written
@@ -193,12 +195,25 @@ class Relay:
         except OSError as error:
             if error.errno != errno.EIO:  # EIO means that no process has the terminal open any more
                 raise
+            if self._slave < 0 and self._keep_terminal():
+                return 0
             data = b""
         if not data:
             self._close_output(fd)
             return 0
         self._take(stream, data, now)
         return len(data)
+
+    def _keep_terminal(self) -> bool:
+        """Open the container's end of the terminal, and return whether that has worked.
+
+        Then the master reports no hangup any more. Closing the master instead would send SIGHUP to
+        the container, which could not open /dev/console again.
+        """
+        with contextlib.suppress(OSError):
+            flags = os.O_RDWR | os.O_NOCTTY | os.O_CLOEXEC
+            self._slave = fcntl.ioctl(self._terminal, _TIOCGPTPEER, flags)
+        return self._slave >= 0
 
     def _take(self, stream: int, data: bytes | memoryview, time_ns: int) -> None:
         if self._log is not None:
@@ -223,7 +238,9 @@ class Relay:
         self._reactor.forget(fd)
         del self._outputs[fd]
         if fd == self._terminal:
-            self._terminal = self._input = -1
+            if self._slave >= 0:
+                os.close(self._slave)
+            self._terminal = self._input = self._slave = -1
         os.close(fd)
 
     # --- attached clients

@@ -149,3 +149,23 @@ def test_the_input_of_a_client_that_has_left_arrives_and_ends(
         turn(attached.reactor)
     assert os.read(attached.stdin, 100) == b"last"
     assert os.read(attached.stdin, 100) == b""
+
+
+def test_a_container_can_close_its_terminal_and_open_it_again(tmp_path: Path) -> None:
+    before, reactor = set(os.listdir("/proc/self/fd")), Reactor()
+    relay = Relay("c", reactor, UnwrittenOutput("/missing/output"), lambda: None)
+    relay.log_to(Writer(str(tmp_path / "log"), 0, 1))
+    master, slave = os.openpty()
+    console = os.ttyname(slave)
+    relay.connect_terminal(master)
+    os.close(slave)
+    turn(reactor)
+    assert relay.hand_over().terminal == master
+    assert not reactor._epoll.poll(0)
+    slave = os.open(console, os.O_WRONLY | os.O_NOCTTY)
+    os.write(slave, b"later")
+    os.close(slave)
+    relay.finish()
+    reactor._epoll.close()
+    assert (tmp_path / "log").read_bytes().endswith(b"later")
+    assert set(os.listdir("/proc/self/fd")) <= before
