@@ -185,13 +185,18 @@ def compile_oci(profile: dict[str, Any], machine: str = "") -> bytes:
     named = profile.get("architectures") or []
     machines = [machine, *(m for m in _COMPAT.get(machine, ()) if OURS[m] in named)]
     default = bpf.result(_action(profile, "defaultAction", "defaultErrnoRet"))
+    rules, unknown = profile.get("syscalls") or [], bpf.result(bpf.ERRNO | errno.ENOSYS)
+    refuses = default not in _LETS_RUN and profile["defaultAction"] != "SCMP_ACT_TRACE"
     tables = []
     for name in machines:
-        blocks = _blocks(profile.get("syscalls") or [], name, default)
-        newest = max(numbers(name).values())
-        ranges = bpf.ranges(blocks, newest, default, default)
+        blocks = _blocks(rules, name, default)
+        # As in runc, calls that are newer than the profile seem not to exist. Only then do
+        # libraries use older calls instead, such as clone for clone3.
+        calls = (call for rule in rules for call in rule.get("names") or ())
+        newest = max((numbers(name).get(call, 0) for call in calls), default=0)
+        ranges = bpf.ranges(blocks, newest, default, unknown if refuses and newest else default)
         if name == "x86_64":
-            ranges.append((_X32, bpf.result(bpf.ERRNO | errno.ENOSYS)))
+            ranges.append((_X32, unknown))
         tables.append((_AUDIT[name], ranges))
     try:
         return bpf.assemble(tables)

@@ -322,3 +322,14 @@ def test_a_rule_for_several_capabilities_needs_all_of_them() -> None:
     )
     assert one == []
     assert both == [{"names": ["mount"], "action": "SCMP_ACT_ERRNO", "errnoRet": 0}]
+
+
+def test_calls_that_are_newer_than_a_profile_get_enosys() -> None:
+    """As in runc. Only after this error does glibc use clone instead of clone3."""
+    rules, calls = [allow("clone", "statx")], seccomp_profile.numbers("x86_64")
+    program = compile_profile(syscalls=rules)
+    assert execute(program, calls["clone3"]) == execute(program, 5000) == ENOSYS
+    assert execute(program, calls["mount"]) == EPERM
+    assert execute(program, calls["statx"]) == ALLOW
+    program = compile_profile(defaultAction="SCMP_ACT_ALLOW", syscalls=rules)
+    assert execute(program, calls["clone3"]) == ALLOW

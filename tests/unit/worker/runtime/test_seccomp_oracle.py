@@ -104,6 +104,8 @@ def test_one_rule_for_each_call_is_decided_as_by_libseccomp() -> None:
     for _ in range(100):
         usual, other = rng.sample(ACTIONS, 2)
         rules = [random_rule(rng, name, other, 2) for name in rng.sample(NAMES, 4)]
+        # Name a new call: runc itself answers calls that are newer than all of the profile.
+        rules.append({"names": ["clone3"], "action": usual})
         profile = {"defaultAction": usual, "architectures": BOTH, "syscalls": rules}
         for call, ours, theirs in decisions(rng, profile):
             assert ours == theirs, (call, profile)
