@@ -92,7 +92,8 @@ def joined_overlay(
             held.append(os.open(path, secure_join.DIRECTORY))
             return str(held[-1])
 
-        most = (_LONGEST + 1) // (len(str(context + len(lower))) + 1)
+        # `_mounted` takes two descriptors before the layers get theirs.
+        most = (_LONGEST + 1) // (len(str(_highest_of_next(len(lower) + 2, context))) + 1)
         if len(lower) >= 2 * most:
             raise OSError(errno.E2BIG, f"{len(lower)} layers are too many for Linux before 6.7")
         if len(lower) > most:
@@ -104,6 +105,15 @@ def joined_overlay(
                 options += [("upperdir", number(upper)), ("workdir", number(work))]
             os.chdir(_DESCRIPTORS)
             return _made(context, options, attributes)
+
+
+def _highest_of_next(count: int, fd: int) -> int:
+    """Return the highest number among the next `count` new descriptors. `fd` is any open one."""
+    with contextlib.ExitStack() as stack:
+        for _ in range(count):
+            fd = os.dup(fd)
+            stack.callback(os.close, fd)
+    return fd
 
 
 def _detached(layers: Iterable[str]) -> set[int]:

@@ -55,6 +55,20 @@ def test_an_image_with_125_layers_can_be_mounted(tmp_path: Path, mount: Callable
     assert os.getcwd() == before
 
 
+def test_many_layers_can_be_mounted_if_one_low_descriptor_is_free(tmp_path: Path) -> None:
+    layers = [tmp_path / str(number) for number in range(66)]
+    for layer in layers:
+        (layer / layer.name).mkdir(parents=True)
+    held = [os.open("/", os.O_PATH) for _ in range(100)]
+    os.close(held.pop(0))
+    try:
+        held.append(overlayfs.joined_overlay(tuple(map(str, layers))))
+        assert len(os.listdir(f"/proc/self/fd/{held[-1]}")) == len(layers)
+    finally:
+        for fd in held:
+            os.close(fd)
+
+
 def test_links_in_an_image_may_lead_up_from_its_root(tmp_path: Path) -> None:
     for name in ("upper", "lower/folder"):
         (tmp_path / name).mkdir(parents=True)
