@@ -14,6 +14,7 @@ from common.fd_ready import any_ready, ready
 _READ = 1 << 16
 _PACKET = _READ + 1
 _INPUT_PACKET = 32 * 1024
+_TERMINAL_BUFFER = 1 << 17  # a terminal holds less output than this
 _LAST_S = 2.0  # after a process has ended, wait this many seconds for more output, as in Docker
 
 
@@ -156,7 +157,9 @@ class Pipes:
 
 
 def _waiting_in(fd: int) -> int:
-    """Return the number of bytes that can be read from a pipe or terminal."""
+    """Return the number of bytes that can be read from a pipe, or at most from a terminal."""
+    if os.isatty(fd):  # FIONREAD counts only the first 4 kB
+        return _TERMINAL_BUFFER
     return int(struct.unpack("i", fcntl.ioctl(fd, termios.FIONREAD, bytes(4)))[0])
 
 

@@ -94,3 +94,16 @@ async def test_a_program_ends_when_its_terminal_is_closed(
     )
     await Pipes({terminal: 1}, terminal).hang_up()
     assert await asyncio.to_thread(process.wait) == -signal.SIGHUP  # noqa: TID251
+
+
+async def test_a_slow_reader_gets_all_output_of_a_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(stdio, "_LAST_S", -1)
+    master, slave = pty.openpty()
+    os.set_blocking(slave, False)
+    missing = os.write(slave, b"x" * 10_000)
+    os.close(slave)
+    pipes = Pipes({master: 1}, master)
+    pipes.ended()
+    while output := await pipes.read():
+        missing -= len(output[1])
+    assert missing == 0
