@@ -35,6 +35,8 @@ class Pipes:
         self._unread: dict[int, int] = {}
         self._waiting: asyncio.Timeout | None = None
         self._is_disconnected = False
+        # A terminal that the running process has closed. Closing this end too would send SIGHUP.
+        self._idle_terminal = -1
         for fd in (*outputs, stdin):
             if fd >= 0:
                 os.set_blocking(fd, False)
@@ -71,6 +73,7 @@ class Pipes:
         """
         loop = asyncio.get_running_loop()
         self._until = loop.time() + _LAST_S
+        self._close_idle_terminal()
         self._unread = {fd: _waiting_in(fd) for fd in self._outputs}
         if self._is_disconnected:
             loop.call_at(self._until, self.close_now)
@@ -122,7 +125,15 @@ class Pipes:
         del self._outputs[fd]
         if fd == self._stdin:
             self._stdin = -1
-        os.close(fd)
+        if self._until is None and os.isatty(fd):
+            self._idle_terminal = fd
+        else:
+            os.close(fd)
+
+    def _close_idle_terminal(self) -> None:
+        if self._idle_terminal >= 0:
+            os.close(self._idle_terminal)
+            self._idle_terminal = -1
 
     async def close(self) -> None:
         """Disconnect the client. The process continues, and its further output is dropped.
@@ -140,7 +151,7 @@ class Pipes:
 
     async def hang_up(self) -> None:
         """Disconnect the client. On a terminal, this ends a shell, like closing its window."""
-        if any(os.isatty(fd) for fd in self._outputs):
+        if self._idle_terminal >= 0 or any(os.isatty(fd) for fd in self._outputs):
             self.close_now()
         else:
             await self.close()
@@ -153,6 +164,7 @@ class Pipes:
         """Close all descriptors, even if the process, or one that it has started, still runs."""
         for fd in list(self._outputs):
             self._close(fd)
+        self._close_idle_terminal()
         self._close_stdin()
 
 

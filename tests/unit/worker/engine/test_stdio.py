@@ -107,3 +107,16 @@ async def test_a_slow_reader_gets_all_output_of_a_terminal(monkeypatch: pytest.M
     while output := await pipes.read():
         missing -= len(output[1])
     assert missing == 0
+
+
+async def test_a_process_that_closes_its_stdio_gets_no_hangup() -> None:
+    master, slave = pty.openpty()
+    terminal = os.open(os.ttyname(slave), os.O_PATH)  # a hangup removes this file
+    os.close(slave)
+    pipes = Pipes({master: 1}, master)
+    assert await pipes.read() is None
+    await pipes.close()
+    assert os.fstat(terminal).st_nlink
+    pipes.ended()
+    assert not os.fstat(terminal).st_nlink
+    os.close(terminal)
