@@ -15,6 +15,8 @@ class RaftConfig(msgspec.Struct, frozen=True, kw_only=True):
     heartbeat_ms: int = 100
     election_min_ms: int = 500
     election_max_ms: int = 1000
+    # A leader hands over if one write to its disk takes this much longer than on a majority.
+    disk_stall_ms: int = 5_000
     # Maximum size of the entries in one append message. A larger entry is sent alone.
     append_bytes: int = 1 << 20
     # If a follower has not confirmed this many append messages with entries, or this many bytes of
@@ -70,6 +72,10 @@ class RaftConfig(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def heartbeat_ticks(self) -> int:
         return max(self.heartbeat_ms // self.tick_ms, 1)
+
+    @property
+    def disk_stall_ticks(self) -> int:
+        return max(self.disk_stall_ms // self.tick_ms, 2 * self.election_max_ticks)
 
     @property
     def snapshot_stall_ticks(self) -> int:

@@ -27,6 +27,7 @@ Votes and acknowledgements are promises. They wait until the promised data is on
 write happens at a time. Data that arrives during a write is written together by the next write.
 """
 
+import contextlib
 import random
 
 import msgspec
@@ -113,6 +114,7 @@ class Raft:
         self._messages: list[AnyMessage] = []
         self._promises: list[AnyMessage] = []
         self._writing: Write | None = None
+        self._stalled = 0  # ticks for which committed entries have waited for this write
         self._new_timeout()
 
     # Input
@@ -123,6 +125,8 @@ class Raft:
         if self.leadership:
             if not self.leadership.tick(self._now):
                 self._become_follower(self.term, "")
+            else:
+                self._check_disk(self.leadership)
             return
         self._elapsed += 1
         alone = self.log.configuration.voters == (self.id,)
@@ -223,7 +227,7 @@ class Raft:
     def written(self, write: Write) -> None:
         """Record that `write` is on disk, so that its messages may be sent."""
         assert write is self._writing
-        self._writing = None
+        self._writing, self._stalled = None, 0
         if write.hard_state:
             self._durable = (write.hard_state.term, write.hard_state.voted_for)
         if write.install:
@@ -421,6 +425,17 @@ class Raft:
             self._incoming.drop()
         self.leader_id = leader_id
         self._new_timeout()
+
+    def _check_disk(self, leadership: Leadership) -> None:
+        """Hand over if the disk hangs, because a leader applies only what it has synced.
+
+        Time counts only while a majority is ahead. If all disks are slow, no other leader helps.
+        """
+        if self.log.commit > self.log.stable:
+            self._stalled += 1
+        if self._stalled >= self.config.disk_stall_ticks and not leadership.transfer:
+            with contextlib.suppress(Conflict):
+                leadership.start_transfer("")
 
     def _new_timeout(self) -> None:
         self._elapsed = 0

@@ -902,3 +902,37 @@ def test_the_same_inputs_give_the_same_outputs() -> None:
         return seen
 
     assert run() == run()
+
+
+def run_with_hung_disks(cores: Cores, hung: str, seconds: int) -> None:
+    """Let time pass after a proposal of a. The members in `hung` never finish writing it."""
+    cores["a"].propose(b"x")
+    ready = cores["a"].ready()
+    assert ready.write
+    if "a" not in hung:
+        cores["a"].written(ready.write)
+    for message in ready.messages:
+        cores[message.target].step(message)
+    for name in hung.replace("a", ""):
+        assert cores[name].ready().write
+    for _ in range(seconds * 1000 // CONFIG.tick_ms):
+        for name in cores.rafts:
+            cores.tick(name)
+        cores.settle()
+
+
+def test_a_leader_whose_disk_hangs_hands_over() -> None:
+    cores = led()
+    term = cores["a"].term
+    run_with_hung_disks(cores, "a", 20)
+    assert {(raft.leader_id, raft.term) for raft in cores.rafts.values()} == {("b", term + 1)}
+    cores["b"].propose(b"y")
+    cores.settle()
+    assert data(cores, "b") == [b"x", b"y"]
+
+
+@pytest.mark.parametrize(("hung", "seconds"), [("a", 4), ("ab", 60), ("abc", 60), ("b", 60)])
+def test_a_leader_stays_if_another_would_not_help(hung: str, seconds: int) -> None:
+    cores = led()
+    run_with_hung_disks(cores, hung, seconds)
+    assert cores["a"].propose(b"y")
