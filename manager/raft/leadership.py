@@ -117,6 +117,8 @@ class Leadership:
             self._send_heartbeats()
             self._hand_over()
         for progress in self.progress.values():
+            if progress.match >= self._log.commit:
+                progress.synced_at = now
             progress.repeat_late_chunks(now, self._config.election_max_ticks)
             if progress.is_stalled(now, self._config.snapshot_stall_ticks):
                 progress.probe()
@@ -135,9 +137,15 @@ class Leadership:
             self._now - progress.heard_at <= self._config.election_max_ticks
         )
 
+    def is_healthy(self, member_id: str) -> bool:
+        """Like `is_active`, but not for a follower with a hung disk, which answers heartbeats."""
+        progress = self.progress.get(member_id)
+        waited = self._now - progress.synced_at if progress else 0
+        return self.is_active(member_id) and waited <= self._config.snapshot_stall_ticks
+
     def is_following(self, member_id: str) -> bool:
-        """Like `is_active`, but only after the member has confirmed entries to this leader."""
-        return self.is_active(member_id) and self._matched(member_id) > 0
+        """Like `is_healthy`, but only after the member has confirmed entries to this leader."""
+        return self.is_healthy(member_id) and self._matched(member_id) > 0
 
     @property
     def _voters(self) -> tuple[str, ...]:
@@ -155,6 +163,7 @@ class Leadership:
         if progress is None or reply.index > self._log.last_index:
             return
         progress.heard(self._now)
+        progress.synced_at = self._now
         if reply.rejected:
             hint, _ = self._log.conflict_hint(reply.hint_index, reply.hint_term)
             progress.rejected(reply.index, hint)
@@ -178,6 +187,7 @@ class Leadership:
     def on_snapshot_reply(self, reply: SnapshotReply) -> None:
         if progress := self.progress.get(reply.source):
             progress.heard(self._now)
+            progress.synced_at = self._now
             progress.chunk_wanted(reply.index, reply.offset, self._now)
 
     # Log

@@ -40,6 +40,8 @@ class Progress:
         self.next = next_index
         self.mode = Mode.PROBE
         self.heard_at = now
+        # When the follower last had all committed entries, or sent a reply that waits for its disk.
+        self.synced_at = now
         self.answered_round = 0
         self.snapshot: SnapshotMeta | None = None
         self.offset = 0  # position of the next snapshot part to send

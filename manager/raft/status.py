@@ -76,6 +76,6 @@ def _followers(raft: Raft) -> tuple[FollowerStatus, ...]:
     if leadership is None:
         return ()
     return tuple(
-        FollowerStatus(member, progress.match, progress.mode.value, leadership.is_active(member))
+        FollowerStatus(member, progress.match, progress.mode.value, leadership.is_healthy(member))
         for member, progress in leadership.progress.items()
     )

@@ -33,6 +33,7 @@ from manager.raft.message import (
 )
 from manager.raft.progress import Mode
 from manager.raft.ready import Role
+from manager.raft.status import status_of
 from tests.support.raft_cores import CONFIG, Cores, core, without
 from tests.support.raft_world import member
 
@@ -936,3 +937,12 @@ def test_a_leader_stays_if_another_would_not_help(hung: str, seconds: int) -> No
     cores = led()
     run_with_hung_disks(cores, hung, seconds)
     assert cores["a"].propose(b"y")
+
+
+def test_a_follower_whose_disk_hangs_does_not_count_as_reachable() -> None:
+    cores = led()
+    run_with_hung_disks(cores, "b", 40)
+    followers = status_of(cores["a"], 0).followers
+    assert {one.id: one.recently_active for one in followers} == {"b": False, "c": True}
+    with pytest.raises(Conflict):
+        cores["a"].propose_change(Remove("c"))
