@@ -295,10 +295,15 @@ def _needs_update(context: ServiceContext, slot: Slot) -> bool:
     if not active:
         return restart.has_given_up(context, slot) and _dirty(context, slot.latest)
     # The old task stays if the new task failed and must not be restarted.
-    oldest = active[0].created_at
+    # Failures in an earlier update to the same spec, or in an earlier move, do not count.
+    if context.service.update_status is None:
+        return True
+    old = active[0]
+    since = old.updated_at if old.leaving else _started(context.service)
     return not any(
-        has_exited(task) and task.created_at > oldest and not _dirty(context, task)
+        has_exited(task) and task.created_at > old.created_at and not _dirty(context, task)
         for task in slot.tasks
+        if task.created_at >= since
     )
 
 

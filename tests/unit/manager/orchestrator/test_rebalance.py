@@ -264,3 +264,15 @@ async def test_tasks_with_a_shared_cluster_volume_move_on_request(world: World) 
     await world.all_running(web, 2)
     await world.put(build.node("n5", index=5, zone="a"))
     assert [move.to_node for move in await Rebalancing(world.store).service("web")] == ["n5"]
+
+
+async def test_a_failed_move_can_be_tried_again(world: World) -> None:
+    web = await world.create(replicas=6, update=UpdateConfig(parallelism=1, order="start-first"))
+    await world.all_running(web, 6)
+    await world.node("n3", availability=Availability.ACTIVE)
+    world.agents.fails["web:1"] = TaskState.FAILED
+    await Rebalancing(world.store).service("web")
+    await world.state(web, "completed")
+    world.agents.fails.clear()
+    await Rebalancing(world.store).service("web")
+    await wait_for_counts(world, web, n1=2, n2=2, n3=2)

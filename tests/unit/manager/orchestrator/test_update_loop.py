@@ -522,3 +522,16 @@ async def test_an_update_completes_even_if_nodes_fail_and_return(world: World, s
     await world.all_running(web, 9, "web:2")
     slots = sorted(task.slot for task in running(world.tasks()))
     assert slots == list(range(1, 10))
+
+
+@pytest.mark.parametrize("order", ["stop-first", "start-first"])
+async def test_a_spec_that_was_rolled_back_can_be_deployed_again(world: World, order: str) -> None:
+    world.agents.fails["web:2"] = TaskState.REJECTED
+    world.agents.fails_in_preparation = True
+    web = await create_running(world, 2, replace(FAST, failure_action="rollback", order=order))
+    await world.update(web, image="web:2")
+    await world.state(web, "rollback_completed")
+    world.agents.fails.clear()
+    await world.update(web, image="web:2")
+    await world.state(web, "completed")
+    await world.all_running(web, 2, "web:2")
