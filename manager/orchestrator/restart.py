@@ -17,6 +17,7 @@ from manager.orchestrator.reconcile_state import (
     TaskPlan,
     add_task,
     deadline,
+    fill_slot,
     goal,
     has_completed,
     has_exited,
@@ -45,6 +46,8 @@ def reconcile_restarts(
     replaces these tasks, whatever the restart policy is.
     """
     for slot in task_plan.slots().values():
+        if context.before and may_replace(slot.key) and _fall_back(context, task_plan, slot):
+            continue
         for task in slot.active:
             if has_completed(task):
                 continue
@@ -57,6 +60,31 @@ def reconcile_restarts(
                     _retry(context.after(task), task_plan, slot, task)
             elif task_is_leaving(context, task_plan, task):
                 task_plan.desire(task, TaskState.SHUTDOWN)
+
+
+def _fall_back(context: ServiceContext, task_plan: TaskPlan, slot: Slot) -> bool:
+    """Replace a lost old task in a slot where a paused update has failed. Return whether it did.
+
+    The new task is given up until the update continues: it would hold back the one that works.
+    """
+    old = [t for t in slot.active if is_dirty(context.service, t, context.node(t.node_id))]
+    if len(old) != 1 or slot.active == old == [slot.latest]:
+        return False
+    task, before = old[0], context.after(None)
+    if _is_over(task):
+        if _waits_out_its_delay(context, task) or not may_restart(before, slot, task, context.now):
+            return False
+    elif not task_is_leaving(context, task_plan, task):
+        return False
+    if any(t is not task and t.status.state is TaskState.RUNNING for t in slot.active):
+        return False
+    for each in slot.active:
+        task_plan.desire(each, TaskState.SHUTDOWN)
+    if _is_over(task):
+        _retry(before, task_plan, slot, task)
+    else:
+        fill_slot(before, task_plan, slot.key, slot)
+    return True
 
 
 def task_is_leaving(context: ServiceContext, task_plan: TaskPlan, task: Task) -> bool:
@@ -166,12 +194,8 @@ def _needs_successor(context: ServiceContext, task_plan: TaskPlan, slot: Slot, t
     """Whether `slot` needs a new task, because `task` has ended.
 
     During an update, a slot can have an old and a new task. Only the new task is replaced after its
-    end. But beside the failing task of a paused start-first update, the old one is what serves.
+    end, unless the update is paused (see `_fall_back`).
     """
-    if context.before and defaults.update_rules(context.service.spec.update_config).start_first:
-        old = [t for t in slot.active if is_dirty(context.service, t, context.node(t.node_id))]
-        if [t.id for t in old] == [task.id]:
-            return True
     others = [
         other
         for other in slot.active

@@ -1,9 +1,11 @@
 """Tests what replaces a task with the old spec that fails together with the update."""
 
+import pytest
 from msgspec.structs import replace
 
+from common.model.node import Availability, NodeState
 from common.model.service import UpdateConfig
-from common.model.task import SECOND, TaskState
+from common.model.task import SECOND, RestartPolicy, TaskState
 from tests.support.fake_agents import running, until
 from tests.unit.manager.orchestrator.conftest import World
 
@@ -23,3 +25,30 @@ async def test_a_failed_old_task_keeps_its_spec_in_the_pass_that_pauses_the_upda
     await world.state(web, "paused")
     await world.all_running(web, 3)
     assert sorted(world.images(web)) == ["web:1", "web:1", "web:2"]
+
+
+@pytest.mark.parametrize("order", ["stop-first", "start-first"])
+@pytest.mark.parametrize(
+    ("loss", "condition"), [("crash", "any"), ("down", "any"), ("drain", "any"), ("drain", "none")]
+)
+async def test_the_old_task_beside_a_rejected_one_is_replaced(
+    world: World, order: str, loss: str, condition: str
+) -> None:
+    world.agents.fails["web:2"] = TaskState.REJECTED
+    world.agents.fails_in_preparation = True
+    policy = RestartPolicy(condition=condition)
+    web = await world.create(replicas=1, update=UpdateConfig(order=order), restart=policy)
+    await world.all_running(web, 1)
+    await world.update(web, image="web:2")
+    await world.state(web, "paused")
+    [old] = running(world.tasks())
+    if loss == "crash":
+        await world.put(replace(old, status=replace(old.status, state=TaskState.FAILED)))
+    elif loss == "down":
+        await world.node(old.node_id, state=NodeState.DOWN)
+    else:
+        await world.node(old.node_id, availability=Availability.DRAIN)
+    await world.all_running(web, 1, "web:1")
+    world.agents.fails.clear()
+    await world.update(web)
+    await world.all_running(web, 1, "web:2")
