@@ -15,7 +15,8 @@ from common.model.service import JobStatus, Service
 from common.model.task import Task
 from manager.control.chunked import for_each_in_chunks, sorted_by_age
 from manager.orchestrator import time_limit
-from manager.orchestrator.reconcile_state import has_exited, is_active, key_of
+from manager.orchestrator.jobs import has_ended_before_change
+from manager.orchestrator.reconcile_state import TaskPlan, has_exited, is_active, key_of
 from manager.specs import extensions
 from manager.specs.extensions import Schedule
 from manager.store.store import Event, Tx, View
@@ -118,9 +119,9 @@ def is_running(view: View, service: Service) -> bool:
         if is_active(task) and not task.status.state.has_ended and not is_retry:
             return True
     own = [task for task in tasks if task.job_iteration == status.job_iteration]
-    if any(map(time_limit.has_hit, own)):
+    slots = TaskPlan(own).slots()
+    if any(map(time_limit.has_hit, own)) or has_ended_before_change(service, slots.values()):
         return False
     # A run has not ended either if some of its tasks do not exist yet.
-    slots = set(map(key_of, own))
     job = service.spec.mode.replicated_job
     return len(slots) < ((job.total_completions or 0) if job is not None else 1)

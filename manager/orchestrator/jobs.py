@@ -182,6 +182,8 @@ def plan(context: ServiceContext, task_plan: TaskPlan) -> None:
     at_once = job.max_concurrent or 0
     total = job.total_completions or 0
     slots = _of_this_run(context, task_plan)
+    if has_ended_before_change(context.service, slots):
+        return
     done = {slot.key for slot in slots if _is_done(slot)}
     busy = {slot.key for slot in slots if slot.active} - done
     dead = {slot.key for slot in slots if _has_given_up(context, slot)}
@@ -197,6 +199,14 @@ def plan(context: ServiceContext, task_plan: TaskPlan) -> None:
         if number not in used:
             fill_slot(context, task_plan, number, everything.get(number))
             missing -= 1
+
+
+def has_ended_before_change(service: Service, run: Iterable[Slot]) -> bool:
+    """Whether a scheduled job was changed after the end of `run`, which must not reopen it."""
+    if extensions.parse_stored(service.spec).schedule is None:
+        return False
+    changed, last = service.spec_version or Version(), [slot.latest for slot in run]
+    return bool(last) and all(has_exited(t) and t.version.index < changed.index for t in last)
 
 
 def plan_everywhere(context: ServiceContext, task_plan: TaskPlan, nodes: Iterable[Node]) -> None:

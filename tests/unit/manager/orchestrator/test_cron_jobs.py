@@ -228,3 +228,13 @@ async def test_an_overlapped_run_moves_off_a_lost_node(world: World, loss: dict[
     await asyncio.sleep(5 * MINUTE)
     [done] = [t for t in world.tasks() if has_completed(t) and not t.job_iteration.index]
     assert done.node_id != first.node_id
+
+
+async def test_more_completions_wait_for_the_next_run(world: World) -> None:
+    service = await job(world)
+    await until(world.store, lambda _: sum(map(has_completed, world.tasks())) == 2, "a run")
+    more = ReplicatedJob(total_completions=3, max_concurrent=3)
+    await world.update(service, mode=ServiceMode(replicated_job=more))
+    await until(world.store, lambda _: 1 in runs(world), "the next run")
+    assert runs(world) == {0: 2, 1: 3}
+    assert status(world, service).skipped_at is None
