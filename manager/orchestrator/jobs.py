@@ -237,13 +237,12 @@ def plan_everywhere(context: ServiceContext, task_plan: TaskPlan, nodes: Iterabl
 def _has_given_up(context: ServiceContext, slot: Slot) -> bool:
     """Whether `slot` gets no further task in this run.
 
-    A change of the spec resets the number of attempts, but it must not start a scheduled job.
+    A change of the spec resets the number of attempts, but it must not reopen a run.
     """
     if restart.has_given_up(context, slot):
         return True
     service, last = context.service, slot.latest
-    is_changed = not slot.active and has_exited(last) and last.spec_version != service.spec_version
-    return is_changed and extensions.parse_stored(service.spec).schedule is not None
+    return not slot.active and has_exited(last) and last.spec_version != service.spec_version
 
 
 def _of_this_run(context: ServiceContext, task_plan: TaskPlan) -> list[Slot]:
