@@ -31,8 +31,15 @@ from common.model.node import Node
 from common.model.service import Service, ServiceSpec
 from common.model.task import Task, TaskState
 from manager.control.chunked import by_age
-from manager.orchestrator import update
-from manager.orchestrator.reconcile_state import has_completed, is_active, key_of, node_is_down
+from manager.orchestrator import time_limit, update
+from manager.orchestrator.reconcile_state import (
+    has_completed,
+    has_exited,
+    is_active,
+    key_of,
+    node_is_down,
+    node_is_drained,
+)
 from manager.specs import defaults, extensions, revisions, sight
 from manager.specs.extensions import Dependency
 from manager.specs.task_dirty import is_dirty
@@ -238,11 +245,19 @@ def _is_met(view: View, service: Service, dep: Dependency) -> bool:
             return any(_has_started(view, task) for task in tasks)
         case "healthy":
             return any(_runs(view, task) for task in tasks)
+        case _ if service.spec.mode.global_job is not None:
+            return has_done_its_job(service, (t for t in tasks if not _was_evicted(view, t)))
         case _ if service.spec.mode.is_job:
             return has_done_its_job(service, tasks)
         case _:
             own = (t for t in tasks if not is_dirty(service, t, view.get(Node, t.node_id)))
             return has_done_its_job(service, own)
+
+
+def _was_evicted(view: View, task: Task) -> bool:
+    if is_active(task) or has_exited(task) or time_limit.has_hit(task):
+        return False
+    return node_is_drained(view.get(Node, task.node_id))
 
 
 def _has_started(view: View, task: Task) -> bool:
