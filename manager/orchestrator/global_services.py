@@ -12,6 +12,7 @@ from manager.orchestrator.reconcile_state import (
     TaskPlan,
     fill_slot,
     has_completed,
+    has_exited,
     is_active,
     must_evict,
 )
@@ -79,4 +80,7 @@ def plan(context: ServiceContext, task_plan: TaskPlan, nodes: Iterable[Node]) ->
         if slot is not None and (slot.active or restart.has_given_up(context, slot)):
             continue
         if takes_new(context.service.spec, node):
-            fill_slot(context, task_plan, node.id, slot)
+            # The spec of a paused update is not tried again on a node where it has failed.
+            tasks = slot.tasks if slot is not None else ()
+            failed = any(has_exited(task) and context.after(task) is context for task in tasks)
+            fill_slot(context.after(None) if failed else context, task_plan, node.id, slot)

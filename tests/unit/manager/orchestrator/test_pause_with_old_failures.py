@@ -4,8 +4,9 @@ import pytest
 from msgspec.structs import replace
 
 from common.model.node import Availability, NodeState
-from common.model.service import UpdateConfig
+from common.model.service import GlobalService, ServiceMode, UpdateConfig
 from common.model.task import SECOND, RestartPolicy, TaskState
+from tests.support import build
 from tests.support.fake_agents import running, until
 from tests.unit.manager.orchestrator.conftest import World
 
@@ -52,3 +53,16 @@ async def test_the_old_task_beside_a_rejected_one_is_replaced(
     world.agents.fails.clear()
     await world.update(web)
     await world.all_running(web, 1, "web:2")
+
+
+async def test_a_node_where_a_global_update_failed_returns_to_the_old_spec(world: World) -> None:
+    world.agents.fails["web:2"] = TaskState.FAILED
+    spec = build.service(update=UpdateConfig(parallelism=1, order="start-first")).spec
+    web = await world.services.create(replace(spec, mode=ServiceMode(global_=GlobalService())))
+    await world.all_running(web, 3)
+    await world.update(web, image="web:2")
+    await world.state(web, "paused")
+    await world.node("n1", availability=Availability.DRAIN)
+    await world.all_running(web, 2)
+    await world.node("n1", availability=Availability.ACTIVE)
+    await world.all_running(web, 3, "web:1")
