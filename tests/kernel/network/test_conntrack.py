@@ -8,6 +8,7 @@ import subprocess
 import pytest
 
 from worker.network.netlink import conntrack, rtnl
+from worker.network.netlink.codec import Message
 from worker.network.netlink.connection import NETFILTER, ROUTE, Channel
 from worker.network.netns import NamespaceHelper
 
@@ -50,6 +51,37 @@ def test_only_stale_connections_are_forgotten(monkeypatch: pytest.MonkeyPatch, r
         assert left() == {4, 5}
         conntrack.forget_many(channel, [], ["127.0.0.4"])
         assert left() == {5}
+    finally:
+        channel.close()
+        os.close(namespace)
+        helper.close()
+
+
+def _flows6(*backends: str) -> Channel:
+    channel = _flows()
+    subprocess.run(["nft", TRACK.replace(" ip ", " ip6 ")], check=True)
+    for backend in backends:
+        subprocess.run(["ip", "route", "add", "local", backend, "dev", "lo"], check=True)
+        with socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as client:
+            client.sendto(b"question", (backend, 9))
+    return channel
+
+
+def test_ipv6_connections_to_other_backends_stay(monkeypatch: pytest.MonkeyPatch) -> None:
+    """In most kernels, the filter for an IPv6 address selects all other addresses."""
+    carry_out = conntrack.carry_out
+
+    def ipv4_only(channel: Channel, requests: list[Message]) -> None:
+        assert all(request.body[0] == socket.AF_INET for request in requests)
+        carry_out(channel, requests)
+
+    monkeypatch.setattr(conntrack, "carry_out", ipv4_only)
+    monkeypatch.setattr(conntrack, "_FLOWS_READ", 0)
+    helper = NamespaceHelper()
+    namespace, channel = helper.create(lambda: _flows6("fd00::2", "fd00::3", "fd00::4"))
+    try:
+        conntrack.forget_many(channel, ["fd00::2", "127.0.0.6"], ["fd00::3"])
+        assert {address[-1] for address in conntrack.backends(channel)} == {4}
     finally:
         channel.close()
         os.close(namespace)

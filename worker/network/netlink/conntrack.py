@@ -27,7 +27,7 @@ _CTNETLINK = 1 << 8
 _GET = _CTNETLINK | 1
 _DELETE = _CTNETLINK | 2
 _GET_STATS = _CTNETLINK | 5
-_IPV4, _IPV6 = 2, 10
+_ANY, _IPV4, _IPV6 = 0, 2, 10
 
 _TUPLE_ORIG, _TUPLE_REPLY, _ID, _ZONE, _FILTER = 1, 2, 12, 18, 25
 _MARK = 8
@@ -47,11 +47,10 @@ def forget(backend: str, protocol: int = 0) -> Message:
     """Return the request to forget all connections to `backend`, or only those of one protocol.
 
     It corresponds to `conntrack -D --reply-src BACKEND [--proto PROTOCOL]`. It is no error if there
-    are no such connections.
+    are no such connections. `backend` is an IPv4 address: in most kernels, the filter for an IPv6
+    address is inverted, and selects the connections to all other addresses.
     """
-    place = address(backend)
-    family, source = (_IPV4, _IPV4_SOURCE) if len(place) == 4 else (_IPV6, _IPV6_SOURCE)
-    reply: dict[int, Value] = {_TUPLE_IP: {source: place}}
+    reply: dict[int, Value] = {_TUPLE_IP: {_IPV4_SOURCE: address(backend)}}
     flags = _BY_SOURCE
     if protocol:
         reply[_TUPLE_PROTO] = {_PROTO_NUMBER: u8(protocol)}
@@ -60,7 +59,7 @@ def forget(backend: str, protocol: int = 0) -> Message:
         _TUPLE_REPLY: reply,
         _FILTER: {_FILTER_ORIG_FLAGS: u32(0), _FILTER_REPLY_FLAGS: u32(flags)},
     }
-    body = struct.pack("!BBH", family, 0, 0) + attributes(values)
+    body = struct.pack("!BBH", _IPV4, 0, 0) + attributes(values)
     return Message(_DELETE, NLM_F_REQUEST, body)
 
 
@@ -86,17 +85,23 @@ def forget_many(channel: Channel, gone: Collection[str], idle: Collection[str]) 
     For each request, the kernel searches the table of all namespaces, which takes 12 ms even if it
     is empty. So one list serves all backends, unless it would take longer to read.
     """
-    requests = [*map(forget, gone), *(forget(at, UDP) for at in idle if at not in gone)]
-    tracked = count(channel) if requests else 0
-    if tracked > _FLOWS_READ * (len(requests) - 1):
-        carry_out(channel, requests)
-    elif tracked:
-        ended, resting = set(map(address, gone)), set(map(address, idle))
-        # Most connections concern none of the addresses. This finds them faster than `parse`.
-        mentions = re.compile(b"|".join(map(re.escape, ended | resting))).search
-        flows = (flow for flow in _all(channel) if mentions(flow.body))
-        stale = [_delete_one(flow) for flow in flows if _is_stale(flow, ended, resting)]
-        channel.send(stale, {errno.ENOENT})
+    every = {*gone, *idle}
+    tracked = count(channel) if every else 0
+    if not tracked:
+        return
+    family = _ANY
+    if tracked > _FLOWS_READ * (len(every) - 1):
+        ipv4 = sorted(at for at in every if ":" not in at)
+        carry_out(channel, [forget(at, 0 if at in gone else UDP) for at in ipv4])
+        if len(ipv4) == len(every):
+            return
+        family = _IPV6  # always listed; see `forget`
+    ended, resting = set(map(address, gone)), set(map(address, idle))
+    # Most connections concern none of the addresses. This finds them faster than `parse`.
+    mentions = re.compile(b"|".join(map(re.escape, ended | resting))).search
+    flows = (flow for flow in _all(channel, family) if mentions(flow.body))
+    stale = [_delete_one(flow) for flow in flows if _is_stale(flow, ended, resting)]
+    channel.send(stale, {errno.ENOENT})
 
 
 @reader
@@ -112,8 +117,8 @@ def backends(channel: Channel) -> set[bytes]:
     return set(map(_backend_of, _all(channel)))
 
 
-def _all(channel: Channel) -> list[Message]:
-    return channel.dump(Message(_GET, NLM_F_REQUEST, struct.pack("!BBH", 0, 0, 0)))
+def _all(channel: Channel, family: int = _ANY) -> list[Message]:
+    return channel.dump(Message(_GET, NLM_F_REQUEST, struct.pack("!BBH", family, 0, 0)))
 
 
 @reader

@@ -1,7 +1,7 @@
 """Compares netlink messages with their bytes, by linux/netlink.h, rtnetlink.h and nf_tables.h."""
 
 import struct
-from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 
 import pytest
 
@@ -102,9 +102,6 @@ def test_a_map_with_a_key_of_several_fields_has_the_flag_for_it() -> None:
 def test_connections_to_remove_are_selected_by_their_backend() -> None:
     udp = codec.parse(conntrack.forget("10.0.1.5", conntrack.UDP).body, 4)
     every = codec.parse(conntrack.forget("10.0.1.5").body, 4)
-    ipv6 = conntrack.forget("fd00::5").body
-    assert ipv6[0] == 10
-    assert IPv6Address("fd00::5").packed in codec.parse(ipv6, 4)[2]
     assert IPv4Address("10.0.1.5").packed in udp[2]
     assert codec.parse(udp[25])[2] == struct.pack("=I", 0b1001)
     assert codec.parse(every[25])[2] == struct.pack("=I", 0b0001)
