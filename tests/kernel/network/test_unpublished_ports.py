@@ -83,3 +83,23 @@ async def test_a_node_does_not_forward_packets_of_other_machines(
     assert "-P FORWARD DROP" in inside(node, "iptables", "--list-rules", "FORWARD")
     assert await node.networks.audit() == []
     assert await ask(box.netns, "10.77.0.100", 80) == {"outside": 1}
+
+
+async def test_ports_at_loopback_addresses_are_closed_to_other_machines(make_lab: MakeLab) -> None:
+    lab = await make_lab(1)
+    await lab.join()
+    (node,) = lab.nodes
+    at = PublishedPort(protocol="tcp", published=8080, target=80, at=("127.0.0.1/32",))
+    web = Service(lab, "web", "", (at,))
+    await lab.put(NETWORK, web.entry)
+    await web.add(node, "10.0.1.10")
+    port = HostPort(protocol="tcp", published=8081, target=80, host_ip="127.0.0.1")
+    box = await node.networks.open_sandbox(SandboxSpec(id="box", host_ports=(port,)))
+    await lab.serve(box, "box")
+    client = f"{lab.prefix}-client"
+    sh("ip", "netns", "exec", client, "sysctl", "net.ipv4.conf.eth0.route_localnet=1")
+    sh("ip", "-n", client, "addr", "flush", "dev", "lo")
+    sh("ip", "-n", client, "route", "add", "127.0.0.1", "via", node.address)
+    for number, name in ((8081, "box"), (8080, "web.10")):
+        assert await ask(node.netns, "127.0.0.1", number) == {name: 1}
+        assert await ask(client, "127.0.0.1", number) == TIMEOUT

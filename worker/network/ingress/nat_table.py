@@ -111,6 +111,9 @@ def ruleset(
     table, shape = names.table, names.shape
     address = shape.backend[0]
     entering = [*_pass_by(names, narrow), *_enter(names)]
+    # A neighbour can send packets for loopback addresses. The kernel drops them when it routes
+    # them, but not if they were redirected before. The machine's own are redirected in `out`.
+    arriving = [[*expr.to_subnet(_LOOPBACK[shape.ipv6]), expr.verdict(nft.ACCEPT)], *entering]
     return [
         *nft_maps.maps(table, shape),
         nft.add_map(table, "nodes", [(nft.ETHER_ADDR, 6)], [(nft.MARK, 4)]),
@@ -127,7 +130,7 @@ def ruleset(
         *guards.wrong_addresses(names, subnets),
         *(guards.overlay_port(names, vxlan, sources) if vxlan else ()),
         *_steer(names),
-        *nft_maps.redirecting_chains(table, "pre", nft.PREROUTING, _REDIRECTING, entering),
+        *nft_maps.redirecting_chains(table, "pre", nft.PREROUTING, _REDIRECTING, arriving),
         *nft_maps.redirecting_chains(table, "out", nft.OUTPUT, _REDIRECTING, entering),
         nft.add_base_chain(table, "inp", "filter", nft.INPUT, nft.FILTER),
         *(
