@@ -323,3 +323,17 @@ async def test_an_error_names_the_program_that_uses_the_port_of_overlays(make_la
         await lab.join()
     await lab.stop_server(process)
     await lab.join()
+
+
+async def test_a_container_keeps_a_port_that_a_service_wants_at_other_addresses(
+    make_lab: MakeLab,
+) -> None:
+    lab = await make_lab(1)
+    await lab.join()
+    (node,) = lab.nodes
+    port = HostPort(protocol="tcp", published=8080, target=80)
+    box = await node.networks.open_sandbox(SandboxSpec(id="box", host_ports=(port,)))
+    await lab.serve(box, "box")
+    narrow = msgspec.structs.replace(PORTS[0], at=("192.0.2.0/24",))
+    await lab.put(NETWORK, Service(lab, "web", "", (narrow,)).entry)
+    assert await ask(f"{lab.prefix}-client", node.address, 8080) == {"box": 1}

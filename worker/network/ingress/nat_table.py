@@ -110,7 +110,7 @@ def ruleset(
     """
     table, shape = names.table, names.shape
     address = shape.backend[0]
-    entering = [*_pass_by(names, narrow), *_enter(names)]
+    entering = _enter(names, narrow)
     # A neighbour can send packets for loopback addresses. The kernel drops them when it routes
     # them, but not if they were redirected before. The machine's own are redirected in `out`.
     arriving = [[*expr.to_subnet(_LOOPBACK[shape.ipv6]), expr.verdict(nft.ACCEPT)], *entering]
@@ -190,7 +190,7 @@ def _pass_by(names: Names, narrow: Narrow) -> list[list[bytes]]:
     return found
 
 
-def _enter(names: Names) -> list[list[bytes]]:
+def _enter(names: Names, narrow: Narrow) -> list[list[bytes]]:
     """Return rules that redirect requests to published ports.
 
     Ports that are published for a single container come first, then ports of services.
@@ -204,6 +204,7 @@ def _enter(names: Names) -> list[list[bytes]]:
         *([] if names.loopback else [refuse]),
         [*by_address, expr.lookup("hpa", 0, 0), shape.target],
         [*expr.local(), shape.load, expr.lookup("hp", 0, 0), shape.target],
+        *_pass_by(names, narrow),
         [*expr.local(), *nft_maps.choose(shape)],
     ]
 
