@@ -136,7 +136,9 @@ def listed(text: str, comment: str) -> list[tuple[Pass, list[str]]]:
     found = []
     for line in text.splitlines():
         words = line.split()
-        if words[:2] == ["-A", "FORWARD"] and comment in words[2:] and words[2] in ("-i", "-o"):
+        # The comment is also the name of an interface, which the admin's rules may mention.
+        is_own = words[-4:] == ["--comment", comment, "-j", "ACCEPT"]
+        if is_own and words[:2] == ["-A", "FORWARD"] and words[2] in ("-i", "-o"):
             is_open = words[2] == "-o" and "--ctstate" not in words
             found.append((Pass(words[2], words[3], is_open), words[2:]))
     return found

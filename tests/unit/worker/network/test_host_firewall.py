@@ -236,3 +236,12 @@ def test_a_daemon_without_descriptors_adds_each_rule_once_afterwards(
     assert len(firewall.missing()) == (0 if is_admitted else 2)
     firewall.admit()
     assert (len(iptables.rules), firewall.warnings) == (2, ())
+
+
+def test_the_admins_rules_for_shoals_interface_stay(iptables: FakeIptables) -> None:
+    own = ["-i shoal0 -p tcp -m tcp --dport 25 -j REJECT", "-i eth0 -o shoal0 -j DROP"]
+    iptables.rules += own
+    firewall = Firewall(cast(Channel, None), "shoal0", dict)
+    firewall.admit()
+    firewall.withdraw()
+    assert iptables.rules == own
