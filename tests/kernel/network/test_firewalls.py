@@ -129,3 +129,12 @@ async def test_closing_the_daemon_switches_forwarding_off_again(make_lab: MakeLa
     assert inside(node, "sh", "-c", state).startswith("1\n-P FORWARD DROP\n")
     await node.networks.close()
     assert inside(node, "sh", "-c", "sysctl -n net.ipv4.ip_forward; nft list tables") == "0\n"
+
+
+async def test_a_refusal_is_found_although_rules_were_appended(make_lab: MakeLab) -> None:
+    lab = await make_lab(1)
+    lab.broken = True
+    (node,) = lab.nodes
+    reload_firewall(node, REJECTS.replace("COMMIT", "-A FORWARD -i wg0 -j ACCEPT\nCOMMIT"))
+    await node.networks.audit()
+    assert inside(node, "iptables-nft", "--list-rules").count("shoal0+") == 2

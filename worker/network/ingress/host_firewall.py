@@ -83,7 +83,7 @@ def blocking_chains(
 ) -> list[BlockingChain]:
     """Return those `chains` that drop forwarded packets unless a rule accepts them.
 
-    Their policy is to drop packets, or `refuses_the_rest` says that their last rule does so.
+    Their policy is to drop packets, or `refuses_the_rest` says that one of their rules does so.
     Without `ipv6`, chains for IPv6 alone are left out; with it, all others. Chains of firewalld are
     always left out; see `firewalld.py`.
     """
@@ -146,8 +146,8 @@ def listed(text: str, comment: str) -> list[tuple[Pass, list[str]]]:
 
 def refuses(text: str) -> bool:
     """Whether the chain in the output of iptables drops packets that no rule accepts."""
-    lines = text.splitlines() or [""]
-    return "-P FORWARD DROP" in lines or bool(_REFUSAL.match(lines[-1]))
+    lines = text.splitlines()
+    return "-P FORWARD DROP" in lines or any(map(_REFUSAL.match, lines))
 
 
 class Firewall:

@@ -436,7 +436,7 @@ def base_chains(channel: Channel) -> list[BaseChain]:
 
 
 def refuses_the_rest(channel: Channel, chain: BaseChain) -> bool:
-    """Whether the last rule of `chain` drops or rejects all packets that reach it."""
+    """Whether a rule of `chain` drops or rejects all packets that reach it."""
     body = struct.pack("!BBH", chain.family, 0, 0)
     names = attributes({1: text(chain.table), 2: text(chain.name)})
     rules = [
@@ -445,7 +445,7 @@ def refuses_the_rest(channel: Channel, chain: BaseChain) -> bool:
     ]
     # Old kernels ignore the chain's name in the request, and list the rules of all chains.
     rules = [rule for rule in rules if rule.get(2) == text(chain.name)]
-    return bool(rules) and _is_refusal(rules[-1].get(4, b""))
+    return any(_is_refusal(rule.get(4, b"")) for rule in rules)
 
 
 def counted(channel: Channel, table: str, chain: str) -> int:

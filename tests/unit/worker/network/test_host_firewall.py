@@ -245,3 +245,7 @@ def test_the_admins_rules_for_shoals_interface_stay(iptables: FakeIptables) -> N
     firewall.admit()
     firewall.withdraw()
     assert iptables.rules == own
+
+
+def test_a_rule_that_refuses_all_packets_need_not_be_the_last() -> None:
+    assert host_firewall.refuses("-A FORWARD -j REJECT\n-A FORWARD -i wg0 -j ACCEPT")
