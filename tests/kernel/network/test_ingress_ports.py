@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import os
 from collections.abc import Iterable
 from itertools import pairwise
 
@@ -24,10 +25,15 @@ from tests.kernel.network.rig import (
     seen_from,
     sh,
 )
+from worker.network.ingress.guards import Names
+from worker.network.ingress.nat_table import HostTarget, NatTable
 from worker.network.ipam import Address
 from worker.network.model import HostPort, SandboxSpec
 from worker.network.netlink import nft
+from worker.network.netlink.connection import NETFILTER, Channel
+from worker.network.netns import NamespaceHelper
 from worker.network.sandbox.sandboxes import SandboxManager
+from worker.network.stale_flows import StaleFlows
 
 pytestmark = pytest.mark.root
 
@@ -337,3 +343,19 @@ async def test_a_container_keeps_a_port_that_a_service_wants_at_other_addresses(
     narrow = msgspec.structs.replace(PORTS[0], at=("192.0.2.0/24",))
     await lab.put(NETWORK, Service(lab, "web", "", (narrow,)).entry)
     assert await ask(f"{lab.prefix}-client", node.address, 8080) == {"box": 1}
+
+
+def test_a_long_range_of_ports_can_be_the_first_for_ipv6() -> None:
+    """The table does not exist yet, and the kernel's errors must fit into the socket's buffer."""
+    helper = NamespaceHelper()
+    namespace, channel = helper.create(lambda: Channel.open(NETFILTER))
+    names = Names(nft.Ip6("shoal0"), "shoal0", "shoal0-ing")
+    table = NatTable(channel=channel, names=names, flows=StaleFlows())
+    ports = [HostTarget("::", "udp", port, "fd00::2", port) for port in range(10000, 15000)]
+    try:
+        table.open_hosts(ports)
+        assert sum(fact[0] == "hp" for fact in table.facts()) == len(ports)
+    finally:
+        channel.close()
+        os.close(namespace)
+        helper.close()

@@ -265,6 +265,15 @@ def _host_key(port: HostTarget) -> tuple[str, bytes]:
     return ("hp", key) if port.host in ("", "::") else ("hpa", address_key(port.host) + key)
 
 
+def _host_elements(ports: Iterable[HostTarget]) -> dict[str, list[nft.Element]]:
+    """Return the elements by map. With a message for each, errors could overflow the socket."""
+    found: dict[str, list[nft.Element]] = {"hp": [], "hpa": []}
+    for port in ports:
+        name, key = _host_key(port)
+        found[name].append(nft.Element(key, nft_maps.port_backend(port.address, port.target)))
+    return found
+
+
 def _all(nodes: Mapping[int, tuple[str, ...]]) -> set[str]:
     return {address for addresses in nodes.values() for address in addresses}
 
@@ -447,9 +456,8 @@ class NatTable:
         gone = {port for port in self._hosts if port.address == address}
         self._hosts -= gone
         requests = []
-        for port in gone:
-            name, key = _host_key(port)
-            requests += nft.delete_elements(self._names.table, name, [key])
+        for name, elements in _host_elements(gone).items():
+            requests += nft.delete_elements(self._names.table, name, (one.key for one in elements))
         if not self._needed:
             self.load()
             return
@@ -460,10 +468,8 @@ class NatTable:
 
     def _add_hosts(self, ports: Iterable[HostTarget]) -> list[Message]:
         requests = []
-        for port in ports:
-            name, key = _host_key(port)
-            target = nft_maps.port_backend(port.address, port.target)
-            requests += nft.add_elements(self._names.table, name, [nft.Element(key, target)])
+        for name, elements in _host_elements(ports).items():
+            requests += nft.add_elements(self._names.table, name, elements)
         return requests
 
     def set_nodes(self, nodes: Mapping[int, tuple[str, ...]]) -> None:
