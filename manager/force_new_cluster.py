@@ -16,10 +16,11 @@ import msgspec
 from common.clock import Clock
 from common.errors import Conflict, ShoalError
 from common.model.base import Model
-from common.model.cluster import Cluster
+from common.model.cluster import Cluster, EncryptionConfig
 from common.model.node import ManagerStatus, Node, Role
 from common.waiting import at_most
 from manager.ca import revocation
+from manager.raft.keyring import Keyring
 from manager.raft.message import Entry, EntryKind, Member
 from manager.raft.recover_cluster import force, replay, survey
 from manager.raft.storage import FileDisk
@@ -149,6 +150,21 @@ async def stored_state(disk: FileDisk, clock: Clock) -> View:
     finally:
         await disk.close()
     return store.view()
+
+
+def keep_unlock_key(view: View, keyring: Keyring) -> bytes:
+    """Return a log entry that repeats a lost change of autolock, or b"" if none was lost.
+
+    Otherwise, the keyring would return to an old unlock key, which the user has thrown away.
+    """
+    for cluster in view.find(Cluster):
+        key = keyring.newest_unlock_key(cluster.unlock_key, cluster.version.index)
+        if key != cluster.unlock_key:
+            encryption = EncryptionConfig(auto_lock_managers=bool(key))
+            spec = msgspec.structs.replace(cluster.spec, encryption_config=encryption)
+            changed = msgspec.structs.replace(cluster, spec=spec, unlock_key=key)
+            return encode_entry([encode_put(changed)])
+    return b""
 
 
 def _alone(view: View, survivor: Member, now: dt.datetime) -> bytes:

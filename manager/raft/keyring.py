@@ -95,6 +95,10 @@ class LockedGuard:
         """Raises Invalid if `unlock_key` is not a valid unlock key."""
         self._secret = parse_unlock_key(unlock_key)
 
+    @property
+    def unlock_key(self) -> str:
+        return format_unlock_key(self._secret)
+
     def wrap(self, secret: bytes) -> bytes:
         salt = os.urandom(SALT_BYTES)
         return salt + self._sealer(salt).seal(secret, _MAGIC)
@@ -266,6 +270,12 @@ class Keyring:
             kept = tuple(key for key in self._keys[:-1] if key.id in used) + self._keys[-1:]
             if kept != self._keys:
                 self._replace(kept, self._guard, self._version)
+
+    def newest_unlock_key(self, other: str, version: int) -> str:
+        """Return this keyring's unlock key if it is newer than `version`, or else `other`."""
+        if version >= self._version:
+            return other
+        return self._guard.unlock_key if isinstance(self._guard, LockedGuard) else ""
 
     def would_change(self, guard: KeyGuard, version: int) -> bool:
         """Whether `set_guard` would change the guard. This method does not block."""

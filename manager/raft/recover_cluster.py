@@ -107,11 +107,17 @@ async def load_state(disk: Storage, machine: StateMachine) -> Configuration:
     return _log(stored).configuration
 
 
-async def rescue(damaged: FileDisk, fresh: Storage, survivor: Member, machine: StateMachine) -> int:
+async def rescue(
+    damaged: FileDisk,
+    fresh: Storage,
+    survivor: Member,
+    machine: StateMachine,
+    change: Callable[[], bytes],
+) -> int:
     """Copy the readable part of a `damaged` log to the empty disk `fresh`.
 
     The new cluster has `survivor` as its only member. Return the index of the last copied entry.
-    The corrupt log is not changed. Raises ShoalError.
+    The corrupt log is not changed. `change` is as for `force`. Raises ShoalError.
     """
     stored = await damaged.load_rest()
     log = _log(stored)
@@ -121,6 +127,8 @@ async def rescue(damaged: FileDisk, fresh: Storage, survivor: Member, machine: S
     await fresh.load()
     await fresh.write(HardState(term, "", 0), ())
     meta = SnapshotMeta(log.last_index + _SKIPPED, term, configuration, 0, 0)
+    if data := change():
+        machine.apply(meta.index, data)
     await fresh.save_snapshot(meta, machine.snapshot())
     return log.last_index
 

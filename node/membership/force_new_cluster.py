@@ -12,7 +12,7 @@ from common.disk import stored
 from common.disk.files import sync_directory
 from common.errors import Invalid
 from common.protocol.dispatcher import Manager
-from manager.force_new_cluster import make_survivor
+from manager.force_new_cluster import keep_unlock_key, make_survivor
 from manager.raft.message import Member
 from manager.raft.recover_cluster import rescue
 from manager.raft.storage import FileDisk
@@ -115,7 +115,10 @@ async def continue_with_rest(files: IdentityFiles, state: NodeIdentity, clock: C
     )
     try:
         own = Member(state.raft_id, state.node_id, state.address)
-        last = await rescue(damaged, fresh, own, Store(clock))
+        store = Store(clock)
+        last = await rescue(
+            damaged, fresh, own, store, lambda: keep_unlock_key(store.view(), files.keyring)
+        )
     finally:
         await damaged.close()
         await fresh.close()

@@ -1,0 +1,53 @@
+"""Tests what a manager takes from a Raft log that has lost its last entries."""
+
+import random
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from common.model.cluster import Cluster, EncryptionConfig
+from manager.force_new_cluster import stored_state
+from manager.raft.keyring import guard_of, new_unlock_key
+from manager.raft.message import Configuration, HardState, Member, SnapshotMeta
+from manager.raft.storage import FileDisk
+from node.membership.credentials.identity import IdentityFiles, NodeIdentity
+from node.membership.force_new_cluster import continue_with_rest
+from tests.support import build
+from tests.support.memory_proposer import LoopClock, memory_store
+from tests.unit.node.test_restore_crash import STATE
+
+pytestmark = pytest.mark.real_time
+
+OLD, NEW = (new_unlock_key(random.Random(seed)) for seed in (1, 2))
+
+
+async def write_log(files: IdentityFiles, state: NodeIdentity, cluster: Cluster) -> None:
+    store = memory_store()
+    await store.update(lambda tx: tx.put(cluster))
+    disk = FileDisk(files.raft_directory, state.raft_id, keyring=files.keyring)
+    await disk.load()
+    await disk.write(HardState(1, "", 0), ())
+    members = Configuration((Member(state.raft_id, state.node_id, state.address),), ())
+    await disk.save_snapshot(SnapshotMeta(store.version, 1, members, 0, 0), store.snapshot())
+    await disk.close()
+
+
+@pytest.mark.parametrize(
+    ("in_log", "in_keyring", "version", "kept"),
+    [(OLD, NEW, 50, NEW), ("", NEW, 50, NEW), (OLD, "", 50, ""), (NEW, OLD, 0, NEW)],
+    ids=["rotated", "locked", "unlocked", "not applied yet"],
+)
+async def test_the_newest_unlock_key_stays(
+    tmp_path: Path, in_log: str, in_keyring: str, version: int, kept: str
+) -> None:
+    files, cluster = IdentityFiles(tmp_path), build.cluster()
+    files.keyring.set_guard(guard_of(in_keyring), version)
+    encryption = EncryptionConfig(auto_lock_managers=bool(in_log))
+    spec = replace(cluster.spec, encryption_config=encryption)
+    await write_log(files, STATE, replace(cluster, spec=spec, unlock_key=in_log))
+    await continue_with_rest(files, STATE, LoopClock())
+    disk = FileDisk(files.raft_directory, STATE.raft_id, keyring=files.keyring)
+    (cluster,) = (await stored_state(disk, LoopClock())).find(Cluster)
+    assert cluster.unlock_key == kept
+    assert cluster.spec.encryption_config.auto_lock_managers == bool(kept)
