@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 import msgspec
 from aiohttp import web
 
-from common.asyncio_tasks import read_in_thread
+from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.clock import Clock
 from common.config import SWARM_DIRECTORY, DaemonConfig
 from common.errors import Forbidden, NotManager
@@ -29,7 +29,7 @@ from common.protocol.usage_history import RouteTraffic
 from common.to_process import run_in_process
 from common.wire.message_stream import Stream
 from node.api.access.identify import IDENTIFY
-from node.daemon_directories import make_directories, only_daemon
+from node.daemon_directories import make_directories, only_daemon, pair_directories
 from node.host.limits import HEAD_LIMIT
 from node.host.malloc import freeze
 from node.host.systemd import (
@@ -287,6 +287,7 @@ class Daemon:
         make_directories(self.config)
         async with contextlib.AsyncExitStack() as stack:
             stack.enter_context(only_daemon(self.config.state_dir))
+            await run_in_thread_shielded(pair_directories, self.config)
             tls = self.access.own_context = server_context(self.config)
             sockets = self._open_sockets(secure=tls is not None)
             stack.callback(self._remove_files, own_socket_files(self._unix))

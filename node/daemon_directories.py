@@ -6,10 +6,12 @@ import fcntl
 import logging
 import os
 import stat
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
 from common.config import DaemonConfig
+from common.disk import files
 from common.errors import Conflict, Invalid
 from node.listeners.api_sockets import UNIX
 from worker.volumes.mount import directory_of_mounts
@@ -17,6 +19,9 @@ from worker.volumes.mount import directory_of_mounts
 log = logging.getLogger(__name__)
 
 _PARTS = ("agent", "builds", "containers", "images", "network", "volumes")  # of `state_dir`
+# Files in `run_dir` and `state_dir`, each with the path of the other directory
+_STATE_DIR, _RUN_DIR = "state-dir", "run-dir"
+_SHIM_END_S = 5.0  # a shim without containers ends shortly after its daemon
 
 
 def make_directories(config: DaemonConfig) -> None:
@@ -85,3 +90,56 @@ def only_daemon(state_dir: Path) -> Iterator[None]:
         yield
     finally:
         os.close(descriptor)
+
+
+def pair_directories(config: DaemonConfig, patience_s: float = _SHIM_END_S) -> None:
+    """Record that `state_dir` and `run_dir` belong together. It blocks.
+
+    Raises Invalid if one of them has changed while containers run. The daemon would lose their
+    shim, namespaces and secrets, or their records.
+    """
+    state, run = config.state_dir.resolve(), config.run_dir.resolve()
+    old_state, old_run = _recorded(run / _STATE_DIR), _recorded(state / _RUN_DIR)
+    if old_state and old_state != state and _has_shim(run, patience_s):
+        raise _changed("state_dir", config.state_dir, old_state)
+    # A copy of another daemon's state names that daemon's `run_dir`, which does not name the copy.
+    is_ours = old_run is not None and _recorded(old_run / _STATE_DIR) == state
+    if old_run and old_run != run and is_ours and _has_shim(old_run, patience_s):
+        raise _changed("run_dir", config.run_dir, old_run)
+    if old_run != run and (state / _RUN_DIR).exists():
+        log.warning("%s names another run_dir, or is damaged; writing it again", state / _RUN_DIR)
+    if (old_state, old_run) != (state, run):
+        with contextlib.suppress(OSError):  # the daemon also starts on a full or read-only disk
+            files.replace(run / _STATE_DIR, bytes(state), sync=False, mode=0o600)
+            files.replace(state / _RUN_DIR, bytes(run), sync=False, mode=0o600)
+
+
+def _recorded(file: Path) -> Path | None:
+    try:
+        path = Path(os.fsdecode(file.read_bytes()))
+        return path.resolve() if path.is_absolute() else None
+    except (OSError, ValueError):
+        return None
+
+
+def _has_shim(run_dir: Path, patience_s: float) -> bool:
+    deadline = time.monotonic() + patience_s
+    while True:
+        try:
+            with (run_dir / "keeper.lock").open("rb") as lock:
+                fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            if time.monotonic() >= deadline:
+                return True
+            time.sleep(0.05)
+        except OSError:
+            return False
+        else:
+            return False
+
+
+def _changed(name: str, wanted: Path, used: Path) -> Invalid:
+    return Invalid(
+        f"{name} = {str(wanted)!r} cannot take effect while containers run with their files in "
+        f"{used}: set it back and stop them first, or reboot the machine"
+    )

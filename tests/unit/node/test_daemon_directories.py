@@ -1,10 +1,15 @@
 """Tests that the daemon's state is closed to other users, also if an earlier release made it."""
 
+import fcntl
+import shutil
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from common.config import DaemonConfig
+from common.errors import Invalid
+from node import daemon_directories
 from node.daemon_directories import make_directories
 
 
@@ -46,3 +51,25 @@ def test_the_state_of_an_earlier_release_is_closed_but_not_the_socket(
     make_directories(DaemonConfig(state_dir=state, run_dir=tmp_path / run))
     assert [file for file in (*files, state / "containers/c") if is_reachable(file, tmp_path)] == []
     assert is_reachable(socket, tmp_path)
+
+
+def start(config: DaemonConfig) -> None:
+    make_directories(config)
+    daemon_directories.pair_directories(config, patience_s=0)
+
+
+@pytest.mark.parametrize("name", ["state_dir", "run_dir"])
+def test_a_directory_cannot_change_while_containers_run(tmp_path: Path, name: str) -> None:
+    old = DaemonConfig(state_dir=tmp_path / "state", run_dir=tmp_path / "run")
+    new = replace(old, **{name: tmp_path / "new"})
+    start(old)
+    with (old.run_dir / "keeper.lock").open("w") as shim:
+        fcntl.flock(shim, fcntl.LOCK_EX)
+        for _ in range(2):
+            with pytest.raises(Invalid, match=f"{name} = .*/new.* while containers run"):
+                start(new)
+        (tmp_path / "link").symlink_to(getattr(old, name))
+        start(replace(old, **{name: tmp_path / "link"}))
+        shutil.copytree(old.state_dir, tmp_path / "copy")
+        start(DaemonConfig(state_dir=tmp_path / "copy", run_dir=tmp_path / "run2"))
+    start(new)
