@@ -33,7 +33,9 @@ def link(directory: Path, run_dir: Path, *, after_boot: bool) -> None:
     target.mkdir(exist_ok=True)
     target.chmod(0o700)  # other users must not reach the files of volumes
     if directory.is_symlink():
-        return
+        if directory.exists() or not directory.readlink().name.endswith("-cluster-volumes"):
+            return
+        directory.unlink()  # it was made for another `run_dir`, before a reboot
     if directory.exists():
         if not after_boot or holds_mounts(directory):
             return

@@ -67,3 +67,12 @@ def test_a_block_device_of_an_old_volume_does_not_keep_the_daemon_from_starting(
     (csi / "v1/published").touch()
     cluster_mounts.link(csi, tmp_path / "run", after_boot=True)
     assert not csi.is_symlink()
+
+
+def test_the_link_follows_a_new_run_dir_after_a_reboot(csi: Path, tmp_path: Path) -> None:
+    cluster_mounts.link(csi, tmp_path / "old", after_boot=True)
+    cluster_mounts.link(csi, tmp_path / "new", after_boot=True)
+    assert csi.resolve() == tmp_path / "old-cluster-volumes"  # volumes may be mounted there
+    csi.resolve().rmdir()
+    cluster_mounts.link(csi, tmp_path / "new", after_boot=True)
+    assert csi.resolve(strict=True) == tmp_path / "new-cluster-volumes"
