@@ -117,6 +117,27 @@ def missing(state: NodeIdentity, interfaces: Sequence[Interface]) -> list[str]:
     ]
 
 
+def misconfigured(
+    state: NodeIdentity, config: DaemonConfig, interfaces: Sequence[Interface]
+) -> list[str]:
+    """Return a sentence for each address that the user has chosen, but that cannot work."""
+    found, host, bound = [], host_of(state.address), host_of(state.listen)
+    is_own = any(host in one.addresses for one in interfaces if one.name != "lo")
+    if is_own and bound not in ("0.0.0.0", host):
+        found.append(
+            f"other nodes cannot connect to this one: it advertises {host}, but listens only at "
+            f"{bound}; set advertise_addr and listen_addr for the daemon to the same address, "
+            "then: systemctl reload shoald"
+        )
+    if config.data_path_addr:
+        choices = preferring(state.data_address, interfaces)
+        try:
+            advertised(config.data_path_addr, 1, choices, "data_path_addr")
+        except Invalid as error:
+            found.append(f"overlay networks still use {state.data_address}, because {error}")
+    return found
+
+
 def hardware_of(interfaces: Sequence[Interface]) -> tuple[str, ...]:
     """Return the MAC addresses of the interfaces by which the machine reaches others."""
     return tuple(sorted({i.mac for i in interfaces if i.leads_out and i.addresses and i.mac}))

@@ -22,6 +22,7 @@ from node.membership.addresses.address_change import (
     hardware_of,
     host_of,
     listen_address,
+    misconfigured,
     missing,
     moved,
     was_here,
@@ -105,7 +106,7 @@ class MachineFollower:
             )
             if found != before:
                 self._use(found)
-            waits = missing(found, interfaces)
+            waits = missing(found, interfaces) or misconfigured(found, self._config, interfaces)
         except (ShoalError, OSError) as error:
             waits = [f"this node waits for a usable address: {error}"]
         for line in set(waits) - set(self._waits):

@@ -38,3 +38,31 @@ async def test_a_replacement_does_not_give_way_to_an_old_machine_that_returns_la
         async with asyncio.timeout(off_s + 600):
             await follower.run(SimpleNamespace(subscribe=lambda *_: contextlib.nullcontext()))
     assert states[-1].hardware == (("old",) if gives_way else ("new",))
+
+
+@pytest.mark.parametrize(
+    ("settings", "warning"),
+    [
+        ({"listen_addr": "wg0"}, "advertises 192.0.2.3, but listens only at 10.0.0.3"),
+        ({"listen_addr": "wg0", "advertise_addr": "wg0"}, ""),
+        ({"listen_addr": "wg0", "advertise_addr": "203.0.113.5"}, ""),
+        ({"data_path_addr": "wg1"}, "data_path_addr = 'wg1' is neither"),
+        ({"data_path_addr": "wg0"}, ""),
+        ({"data_path_addr": "eth0"}, ""),
+    ],
+)
+async def test_address_settings_that_cannot_work_are_reported(
+    tmp_path, monkeypatch, settings: dict[str, str], warning: str
+) -> None:
+    links = [Interface("eth0", ("192.0.2.3", "192.0.2.99")), Interface("wg0", ("10.0.0.3",))]
+    monkeypatch.setattr(machine_follower, "machine_interfaces", lambda: links)
+    follower = MachineFollower(
+        config=DaemonConfig(**settings),
+        identity_files=SimpleNamespace(directory=tmp_path),
+        trust=None,
+        copies=SimpleNamespace(warnings=()),
+        state=stored_identity,
+        use=lambda _: None,
+    )
+    await follower.follow_address()
+    assert [warning in line for line in follower.warnings] == ([True] if warning else [])
