@@ -190,7 +190,8 @@ class ClusterMembership:
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        return (*self.follower.warnings, *([self.paused.warning] if self.paused else []))
+        paused = [self.paused.warning] if self.paused else []
+        return (*self.follower.warnings, *self.trust.warnings, *paused)
 
     def _leader(self) -> str:
         return self._agent.leader if self._agent else ""

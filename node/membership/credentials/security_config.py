@@ -40,6 +40,7 @@ RENEWAL_RETRY_S = 60.0  # wait this long after a failed renewal
 EXPIRED_RETRY_S = 5.0
 ROTATION_RETRY_S = 5.0  # wait this long after a failed change of the trusted roots
 CLOCK_LOOK_S = 60.0  # check this often whether to renew: wall clocks jump, and see `renew_soon`
+OVERDUE = 0.85  # part of a certificate's lifetime after which its renewal must have failed
 
 
 def renewal_moment(certificate: Certificate, rng: random.Random) -> dt.datetime:
@@ -142,6 +143,16 @@ class SecurityConfig:
     @property
     def credentials(self) -> Credentials:
         return self._credentials
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        start, end = self.certificate.not_before, self.certificate.not_after
+        if self._clock.now() < start + (end - start) * OVERDUE:
+            return ()
+        return (
+            "this node's certificate was not renewed, and is valid only until "
+            f"{end:%Y-%m-%d %H:%M} UTC; its log says why: journalctl -u shoald | grep renew",
+        )
 
     async def ask(self, kind: type[T], path: str, body: object) -> T:
         """Send a request to one manager after another, and return the first answer.

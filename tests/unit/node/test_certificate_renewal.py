@@ -84,3 +84,27 @@ async def test_an_outdated_certificate_is_renewed_until_that_works(
     renewing.cancel()
     await trust.close()
     assert tries == [certificate] * 3
+
+
+async def test_an_overdue_renewal_is_reported_before_the_certificate_expires(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock, life = LoopClock(), dt.timedelta(days=1)
+    certificate = Certificate(
+        identity=Identity("n", "worker", "c"), not_before=clock.now(), not_after=clock.now() + life
+    )
+    monkeypatch.setattr(
+        "node.membership.credentials.security_config._inspect", lambda _: certificate
+    )
+    trust = SecurityConfig(
+        credentials=HELD,
+        files=IdentityFiles(tmp_path),
+        managers=list,
+        clock=clock,
+        rng=random.Random(1),
+    )
+    await trust.close()
+    await asyncio.sleep(0.81 * life.total_seconds())
+    assert trust.warnings == ()
+    await asyncio.sleep(0.05 * life.total_seconds())
+    assert "certificate was not renewed" in trust.warnings[0]
