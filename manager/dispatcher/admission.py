@@ -108,9 +108,14 @@ class Admission:
                 return None
         if not await self._wait_for_index(node_id, hello):
             return None
-        await self._volume_reports.connect(node_id, hello.volume_report or hello.volumes)
-        self._heard(node_id)
-        await self._store.update(lambda tx: node_status.set_ready(tx, node_id, hello))
+        self._nodes.registering.append(node_id)
+        try:
+            await self._volume_reports.connect(node_id, hello.volume_report or hello.volumes)
+            self._heard(node_id)
+            await self._store.update(lambda tx: node_status.set_ready(tx, node_id, hello))
+            self._heard(node_id)
+        finally:
+            self._nodes.registering.remove(node_id)
         return self._store.view().get(Node, node_id)
 
     async def _wait_for_index(self, node_id: str, hello: Hello) -> bool:

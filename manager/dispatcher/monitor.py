@@ -43,6 +43,7 @@ class Monitor:
         self._store = store
         self._clock = clock
         self._records, self._liveness = nodes.records, nodes.liveness
+        self._registering = nodes.registering
         self._orphan_s = orphan_s
         self._on_down = on_down
         self._new_period = asyncio.Event()
@@ -120,6 +121,9 @@ class Monitor:
                 wait_s = min(wait_s, lost_at - self._listening_s() + 0.001)
             self._new_period.clear()
             await wait_set(self._new_period, wait_s)
+            # These wait for this leader. A DOWN after their READY would last for the whole session.
+            for node_id in self._registering:
+                self.heard(node_id)
             if lost := self._liveness.lost(self._listening_s()):
                 await self._set_down(lost)
             await self._orphan()

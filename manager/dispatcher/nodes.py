@@ -43,6 +43,7 @@ class Nodes:
         self.liveness = liveness
         self.records = defaultdict[str, NodeRecord](NodeRecord)
         self.managers: tuple[Manager, ...] = ()
+        self.registering: list[str] = []  # the node of each hello that is being stored
 
     def connection(self, node_id: str) -> Connection | None:
         return self.records[node_id].connection if node_id in self.records else None

@@ -10,6 +10,7 @@ from common.model.task import TaskState
 from manager.dispatcher.liveness.liveness import BUSY_S
 from manager.dispatcher.liveness.loss_limit import ROUND_S
 from tests.support.agents_world import AgentsWorld, Machine
+from tests.support.memory_proposer import MemoryProposer
 from tests.support.virtual_time import VirtualTimeLoop
 
 
@@ -185,3 +186,26 @@ async def test_a_node_sends_heartbeats_while_it_creates_its_networks(tmp_path: P
         assert slow.roles == []  # the leader's first message has not been handled yet
         ready.set()
         await world.until_state(await world.create(slow), TaskState.RUNNING)
+
+
+async def test_a_node_stays_ready_if_the_managers_are_slow_to_store_its_hello(
+    tmp_path: Path,
+) -> None:
+    """The leader cannot reach the node's listener, and the node is silent until its welcome."""
+    world = AgentsWorld(tmp_path, seed=1, nodes=1)
+    (machine,) = world.machines
+    world.store.lead(proposer := MemoryProposer(world.store))
+    async with world.running():
+        await all_ready(world)
+        await world.end_term()
+        await machine.stop()
+        world.lead()
+        await world.until(lambda: state(world, machine) is NodeState.UNKNOWN)
+        proposer.hold()
+        machine.start()
+        await asyncio.sleep(5)
+        proposer.release()
+        await asyncio.sleep(BUSY_S)
+        assert state(world, machine) is NodeState.READY
+        machine.silence(True)
+        assert await seconds_until_down(world, machine) <= 3.1
