@@ -14,6 +14,7 @@ from common.model.task import NetworkAttachment, Task, TaskState
 from common.protocol.dispatcher import Assign, EncodedAssign, decode_to_agent, encode
 from manager.dispatcher.assignments import route_table
 from manager.dispatcher.assignments.assignments import Assignments
+from manager.specs import revisions
 from tests.support import build
 from worker.proxy.route_table import RouteTable
 
@@ -102,6 +103,33 @@ def test_a_node_that_knows_no_options_gets_no_servers(label: str) -> None:
     table.apply(sent)
     assert sent.routes["web"][0].servers == ()  # all that release 0.3.0 reads
     assert table.wanted({}).routes[0].servers == ("10.0.0.1:80",)
+
+
+@pytest.mark.parametrize("leaving", [False, True])
+@pytest.mark.parametrize(
+    ("updates", "port"),
+    [
+        ([(8000, {})], 8000),
+        ([(8000, {"image": "web:2"})], 80),
+        ([(8000, {"image": "web:2"}), (9000, {"image": "web:3"})], 80),
+        ([(8000, {"image": f"web:2.{n}"}) for n in range(revisions.KEPT + 2)], 80),
+        ([(8000, {"constraints": ["node.role==worker"]})], 8000),
+        ([(8000, {}), (8000, {"image": "web:2"})], 8000),
+        ([(8000, {}), (9000, {"image": "web:2"})], 8000),
+    ],
+)
+def test_a_task_has_the_last_port_that_was_set_for_its_program(updates, port, leaving) -> None:
+    web = service("web", "a.test:80")
+    old = replace(task(web, 1, "n1"), leaving=leaving)
+    for version, (routed, template) in enumerate(updates, 2):
+        labels = {"shoal.route": f"a.test:{routed}"}
+        new = build.service(networks=(NETWORK_ID,), labels=labels, spec_version=version, **template)
+        web = revisions.with_revision(web, new.spec, "update", web.created_at)
+        web = replace(web, spec_version=new.spec_version)
+    leader = route_table.RouteTable(lambda _: [old])
+    leader.observe(web, removed=False)
+    leader.drain()
+    assert leader.complete.routes["web"][0].servers == (f"10.0.0.1:{port}",)
 
 
 def expected(store: dict[str, Object]) -> dict[str, set[str]]:
