@@ -41,6 +41,7 @@ class _Disk:
         self.volumes = {one.name: one for one in _volumes_of(hello)}
         self.has_marks = isinstance(hello, VolumeReport)
         self.unstored: dict[str, None] = {}  # names whose records do not have the last report yet
+        self.storing: set[str] = set()  # names from `unstored` whose write is in progress
         self.unmarked: dict[str, None] = {}  # names whose marks have to be checked
         self.is_marking = False
 
@@ -133,7 +134,9 @@ class VolumeReports:
             for node_id in due:
                 while (disk := self._disks.get(node_id)) is not None and disk.unstored:
                     some = _take(disk.unstored, PER_TX)
+                    disk.storing = set(some)
                     await self._store.update(partial(self._note, node_id, disk, some))
+                    disk.storing.clear()
                     self._check_marks(node_id, some)
 
     def _note(
@@ -249,7 +252,7 @@ class VolumeReports:
         for name in names:
             reported = disk.volumes.get(name)
             # A mark would hide a loss that is not stored yet. The name is checked again after that.
-            if node is None or reported is None or name in disk.unstored:
+            if node is None or reported is None or name in disk.unstored or name in disk.storing:
                 continue
             if (mark := reports.wanted_mark(view, node, reported)) != (
                 reported.mark or VolumeMark()

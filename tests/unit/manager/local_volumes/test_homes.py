@@ -30,7 +30,7 @@ from manager.local_volumes.node_volumes import services_with
 from manager.specs.task_dirty import constraints
 from tests.support import build
 from tests.support.fake_agents import until
-from tests.support.memory_proposer import LoopClock
+from tests.support.memory_proposer import LoopClock, MemoryProposer
 from tests.unit.manager.local_volumes.disks import NODES, Disks, other
 from tests.unit.manager.volume_backups.test_backups import HOURLY, backup_template
 
@@ -677,3 +677,15 @@ async def test_rebalancing_leaves_slot_1_at_the_home(disks: Disks) -> None:
     await Rebalancing(disks.world.store).service("web", force=True)
     await disks.rest()
     assert disks.where(web) == [NODES[0], NODES[1]]
+
+
+async def test_no_mark_hides_a_loss_that_is_being_stored(disks: Disks) -> None:
+    db, store = await disks.create(), disks.world.store
+    (home,) = disks.where(db)
+    store.lead(MemoryProposer(store, delay_s=1))
+    async with asyncio.TaskGroup() as group:
+        group.create_task(disks.update(db, labels={"team": "a"}))
+        await asyncio.sleep(0.5)
+        del disks.marks[home]["data"]  # an empty volume has taken its place
+        disks.reports.take(home, disks.report(home))
+    assert store.view().get(VolumeRecord, "data").on(home).is_lost
