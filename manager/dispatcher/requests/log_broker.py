@@ -38,6 +38,7 @@ class _Part:
     node_id: str
     task_ids: tuple[str, ...]
     tail: int
+    current_id: str  # the task in whose name warnings are sent, as clients may hide earlier ones
     request_id: str = ""
     asked_ns: int = 0  # time of the first attempt to send the request
     # Task id -> time just after its last line that arrived. After a reconnect, the logs of the
@@ -66,7 +67,7 @@ class _Subscription:
 
     def warn(self, part: _Part, text: str) -> None:
         line = LogLine(
-            task_id=part.task_ids[0],
+            task_id=part.current_id,
             stream=STDERR,
             time_ns=self.clock_ns(),
             data=f"warning: incomplete log stream: {text}\n".encode(),
@@ -160,13 +161,14 @@ class LogRelay:
                 self._ask(reader, (task,), -1)  # -1: all lines, since the task is new
 
     def _ask(self, reader: _Subscription, tasks: Iterable[Task], tail: int) -> None:
-        by_node: dict[str, list[str]] = {}
+        by_node: dict[str, list[Task]] = {}
         for task in tasks:
             if task.node_id and task.id not in reader.tasks:
                 reader.tasks.add(task.id)
-                by_node.setdefault(task.node_id, []).append(task.id)
-        for node_id, ids in by_node.items():
-            self._open(reader, _Part(node_id, tuple(ids), tail))
+                by_node.setdefault(task.node_id, []).append(task)
+        for node_id, own in by_node.items():
+            current = max(own, key=lambda task: (not task.status.state.has_ended, task.created_at))
+            self._open(reader, _Part(node_id, tuple(task.id for task in own), tail, current.id))
 
     def _open(self, reader: _Subscription, part: _Part) -> None:
         now_ns = self._clock_ns()

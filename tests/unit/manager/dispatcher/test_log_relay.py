@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from common.errors import Unavailable
 from common.ids import Ids
-from common.model.task import Task
+from common.model.task import Task, TaskState
 from common.protocol.dispatcher import (
     LogCancel,
     LogChunk,
@@ -86,6 +86,13 @@ class World:
 def tasks(*nodes: str) -> list[Task]:
     web = build.service("web")
     return [build.task(web, id=f"t{n}", slot=n, node=node) for n, node in enumerate(nodes, 1)]
+
+
+async def test_a_warning_belongs_to_a_task_that_tail_does_not_leave_out() -> None:
+    states = TaskState.SHUTDOWN, TaskState.RUNNING, TaskState.FAILED
+    found = [build.task(id=state.name, node="down", state=state) for state in states]
+    lines = World().relay.read(LogRequest(request_id="", task_ids=()), found)
+    assert [line.task_id async for line in lines] == ["RUNNING"]
 
 
 async def test_service_logs_end_when_all_nodes_have_sent_theirs() -> None:
