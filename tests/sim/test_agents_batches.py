@@ -72,8 +72,21 @@ async def test_a_leader_that_has_missed_events_catches_up(tmp_path: Path) -> Non
         await world.until_state(new, TaskState.SHUTDOWN, 1)  # no wait for the removed node
 
 
+async def test_a_leader_that_is_still_loading_returns_no_empty_log(tmp_path: Path) -> None:
+    world = AgentsWorld(tmp_path, seed=3, nodes=1)
+    (machine,) = world.machines
+    async with world.running():
+        await world.until_state(await world.create(machine, "web"), TaskState.RUNNING)
+        await machine.stop()
+        await world.end_term()
+        world.lead()
+        (line,) = [line async for line in world.dispatcher.logs(service_id="web")]
+        assert b"is not available" in line.data
+
+
+@pytest.mark.parametrize("of", [{"service_id": "global"}, {"task_id": "new"}])
 async def test_followed_logs_include_a_global_task_that_waits_for_the_scheduler(
-    tmp_path: Path,
+    tmp_path: Path, of: dict[str, str]
 ) -> None:
     world = AgentsWorld(tmp_path, seed=3, nodes=1)
     (machine,) = world.machines
@@ -85,7 +98,7 @@ async def test_followed_logs_include_a_global_task_that_waits_for_the_scheduler(
 
     async with world.running():
         await world.until_state(await world.create(machine), TaskState.RUNNING)
-        lines = world.dispatcher.logs(service_id="global", follow=True)
+        lines = world.dispatcher.logs(**of, follow=True)
         async with contextlib.aclosing(lines), asyncio.timeout(10), asyncio.TaskGroup() as group:
             line = group.create_task(anext(lines))
             await put(TaskState.PENDING)

@@ -50,9 +50,9 @@ class _Part:
 class _Subscription:
     """One client that reads logs."""
 
-    def __init__(self, request: LogRequest, service_id: str, clock_ns: Callable[[], int]) -> None:
+    def __init__(self, request: LogRequest, followed_id: str, clock_ns: Callable[[], int]) -> None:
         self.request = request
-        self.service_id = service_id
+        self.followed_id = followed_id
         self.clock_ns = clock_ns
         self.open: list[str] = []  # ids of the open requests
         self.waiting: list[_Part] = []  # requests to send again when their node is connected again
@@ -106,16 +106,17 @@ class LogRelay:
     # Called for clients
 
     async def read(
-        self, request: LogRequest, tasks: Iterable[Task], service_id: str = ""
+        self, request: LogRequest, tasks: Iterable[Task], followed_id: str = ""
     ) -> AsyncIterator[LogLine]:
         """Yield log lines of `tasks`.
 
-        If `request.follow` is true, include new tasks of the service `service_id`.
+        If `request.follow` is true, include tasks that get a node later, if `followed_id` is their
+        id or that of their service.
 
         If a node is not available, there may be a line with a warning. The caller has to close the
         iterator. Raises Unavailable if this manager stops leading.
         """
-        reader = _Subscription(request, service_id, self._clock_ns)
+        reader = _Subscription(request, followed_id, self._clock_ns)
         self._readers.append(reader)
         try:
             self._ask(reader, tasks, request.tail)
@@ -155,9 +156,9 @@ class LogRelay:
             reader.news.set()
 
     def observe(self, task: Task) -> None:
-        """If `task` now has a node, request its log lines for clients that follow its service."""
+        """If `task` now has a node, request its log lines for clients that follow it."""
         for reader in self._readers:
-            if reader.request.follow and reader.service_id == task.service_id != "":
+            if reader.request.follow and reader.followed_id in {task.id, task.service_id} - {""}:
                 self._ask(reader, (task,), -1)  # -1: all lines, since the task is new
 
     def _ask(self, reader: _Subscription, tasks: Iterable[Task], tail: int) -> None:
