@@ -83,6 +83,7 @@ class ClusterNetworks:
     async def repair(self) -> None:
         """Make the kernel's state right again, if it is damaged."""
         if self._machine.damaged:
+            self._table.index()  # not on the helper thread, or DNS would read a half-filled table
             await self._converge("configure the cluster's networks on this node", repair=True)
 
     async def _converge(self, what: str, *, repair: bool = False) -> None:

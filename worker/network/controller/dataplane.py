@@ -397,7 +397,6 @@ class DataPlane:
 
     def _restore(self) -> None:
         """Restore links, overlays and sandboxes, and read again what `_program` builds on."""
-        self._table.index()
         self._restore_links()
         self.sandboxes.finish_changes(self._table)
         self._networks.remove_unused()

@@ -12,7 +12,9 @@ from common.model.network import NetworkSpec
 from tests.support.fake_kernel import FakeKernel
 from tests.unit.worker.network.test_refusals import join, running_node
 from tests.unit.worker.network.test_sandbox_changes import ONE, TWO
+from worker.network.controller.dataplane import DataPlane
 from worker.network.controller.vips import Vips
+from worker.network.endpoint_table import Table
 from worker.network.model import SandboxSpec
 from worker.network.netlink.connection import NetlinkError
 from worker.network.overlay.published_ports_vxlan import Mesh
@@ -82,3 +84,20 @@ async def test_a_slow_operation_does_not_postpone_later_repairs(
         del home.tables["shoal0"]
         await asyncio.sleep(30)
         assert "shoal0" in home.tables
+
+
+async def test_a_repair_does_not_empty_the_table_while_dns_can_read_it(
+    tmp_path: Path, kernel: FakeKernel, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    converge = DataPlane.converge
+
+    def on_helper_thread(*args, **kwargs) -> None:
+        with monkeypatch.context() as patch:
+            patch.setattr(Table, "apply", refuse)
+            converge(*args, **kwargs)
+
+    async with running_node(kernel, tmp_path) as node:
+        monkeypatch.setattr(DataPlane, "converge", on_helper_thread)
+        node._table._names.clear()
+        assert await node.audit()
+        assert await node.audit() == []
