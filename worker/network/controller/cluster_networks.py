@@ -56,6 +56,7 @@ class ClusterNetworks:
         self._watch = watch
         self._own = own
         self._wanted = machine.member  # if the kernel refuses it, each repair tries again
+        self.warnings: tuple[str, ...] = ()  # why the last repair has failed
 
     @property
     def member(self) -> Membership | None:
@@ -84,7 +85,12 @@ class ClusterNetworks:
         """Make the kernel's state right again, if it is damaged."""
         if self._machine.damaged:
             self._table.index()  # not on the helper thread, or DNS would read a half-filled table
-            await self._converge("configure the cluster's networks on this node", repair=True)
+            try:
+                await self._converge("configure the cluster's networks on this node", repair=True)
+            except Unavailable as error:
+                self.warnings = (f"containers may be unreachable: {error}",)
+                raise
+            self.warnings = ()
 
     async def _converge(self, what: str, *, repair: bool = False) -> None:
         """Make the kernel and the disk match the wanted membership; with `repair`, in every part.

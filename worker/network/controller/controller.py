@@ -320,7 +320,7 @@ class NetworkController:
     @property
     def warnings(self) -> tuple[str, ...]:
         """Return a warning for each feature that does not work on this node as users may expect."""
-        known = (*self._watch.warnings, *self._machine.warnings)
+        known = (*self._cluster.warnings, *self._watch.warnings, *self._machine.warnings)
         own = [(one.network, net.name) for net in self.local.all() for one in net.subnets]
         return (*known, *self._machine.nodes.warnings(own, self._watch.around.networks))
 

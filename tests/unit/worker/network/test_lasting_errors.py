@@ -101,3 +101,18 @@ async def test_a_repair_does_not_empty_the_table_while_dns_can_read_it(
         node._table._names.clear()
         assert await node.audit()
         assert await node.audit() == []
+
+
+async def test_the_node_has_a_warning_while_its_repair_fails(
+    tmp_path: Path, kernel: FakeKernel, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running_node(kernel, tmp_path) as node:
+        del kernel.namespace(cast(int, node._namespace)).tables["shoal0"]
+        with monkeypatch.context() as patch:
+            patch.setattr(Mesh, "refresh", refuse)
+            with pytest.raises(Unavailable):
+                await node.audit()
+        (warning,) = node.warnings
+        assert "cannot configure the cluster's networks" in warning
+        await node.audit()
+        assert node.warnings == ()
