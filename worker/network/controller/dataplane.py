@@ -616,10 +616,10 @@ class DataPlane:
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """Return warnings about users' bridges, and from the last check of the firewall."""
+        """Return warnings about users' bridges and IPv6, and from the last firewall check."""
         firewalls = (*self._firewalls, self._firewalld)
         lines = (line for firewall in firewalls for line in firewall.warnings)
-        return (*self.bridges.problems.values(), *lines)
+        return (*self.bridges.problems.values(), *self._entry6.warnings, *lines)
 
     def _admit(self) -> None:
         for family in (self._nat, self._nat6):

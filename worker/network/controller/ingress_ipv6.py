@@ -79,7 +79,8 @@ class IngressIPv6:
         # whether nftables writes the node's number into frames (see overlay/node_routes.py)
         self._writes_nodes = False
         self._stopping = False  # True if switching IPv6 off has begun, but is not complete
-        self._unsupported = False  # True if the kernel lacks something that IPv6 needs
+        self._unsupported = ""  # the error, if the kernel lacks something that IPv6 needs
+        self.warnings: tuple[str, ...] = ()
 
     @property
     def links(self) -> set[str]:
@@ -108,7 +109,13 @@ class IngressIPv6:
             self.stop()
         peers = {other: known.get(other, ()) for other in others}
         if self._subnet is None:
-            return not self._unsupported and self._try(peers, pool, index)
+            started = not self._unsupported and self._try(peers, pool, index)
+            warning = (
+                "published ports are not answered on this node's IPv6 addresses: "
+                f"{self._unsupported}; correct this, and restart shoald"
+            )
+            self.warnings = (warning,) if self._unsupported and index in known else ()
+            return started
         if peers != self._peers:
             self._program(peers)
         return False
@@ -126,7 +133,7 @@ class IngressIPv6:
             if isinstance(error, OSError) and error.errno in PASSING:
                 raise
             log.warning("published ports answer only at IPv4 addresses of this node: %s", error)
-            self._unsupported = True
+            self._unsupported = str(error)
             with suppress(OSError):
                 self.stop()
             self._subnet, self._stopping = None, False
@@ -181,6 +188,7 @@ class IngressIPv6:
 
         Sandboxes keep their IPv6 addresses until they are removed.
         """
+        self.warnings = ()
         if self._subnet is None:
             return False
         self._stopping, self._sandboxes.subnet6 = True, None

@@ -82,3 +82,12 @@ def test_ipv6_ingress_is_retried_unless_the_kernel_cannot_do_it() -> None:
     for _ in range(2):
         with pytest.raises(NetlinkError):
             again.follow(known, [2], POOL, 1, writes_nodes=True)
+
+
+@pytest.mark.parametrize(("index", "warnings"), [(1, 1), (2, 0)])
+def test_a_node_warns_if_ports_stay_closed_at_its_ipv6_address(index: int, warnings: int) -> None:
+    ingress = make_ingress(RefusingKernel(errno.EOPNOTSUPP))
+    ingress.follow(table(WEB, "2001:db8::1"), [], POOL, index, writes_nodes=True)
+    assert len(ingress.warnings) == warnings
+    ingress.follow(table(WITHOUT_PORTS, "2001:db8::1"), [], POOL, index, writes_nodes=True)
+    assert not ingress.warnings
