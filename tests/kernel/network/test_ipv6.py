@@ -10,6 +10,7 @@ from common.protocol.endpoint_table import Peer, PublishedPort, Subnet
 from tests.kernel.network.conftest import MakeLab
 from tests.kernel.network.rig import NETWORK, Lab, Service, ask, resolve, run, seen_from, sh, spec
 from tests.kernel.network.test_local_networks import box
+from worker.network.controller.ingress_ipv6 import IngressIPv6
 from worker.network.model import HostPort, Sandbox
 
 pytestmark = pytest.mark.root
@@ -237,3 +238,31 @@ async def test_a_port_for_all_ipv4_addresses_stays_closed_for_ipv6(make_lab: Mak
     assert await ask(client, "fd77::1", 8080) == {"web": 1}
     assert await ask(client, node.address, 8081) == {"web": 1}
     assert await ask(client, "fd77::1", 8081) == {"!ConnectionRefusedError": 1}
+
+
+async def test_ipv6_routes_of_published_ports_stay_during_a_restart_and_a_repair(
+    make_lab: MakeLab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lab = await make_lab(2)
+    await lab.join()
+    node = lab.nodes[0]
+    web = Service(lab, "web", "10.0.1.2", [PublishedPort(protocol="tcp", published=80, target=80)])
+    peer = Peer(node_id="n1", index=1, address=node.address)
+    await lab.put(NETWORK, web.entry, replace(peer, ipv6=("fd77::1",)))
+
+    def routes() -> set[str]:
+        lines = sh("ip", "-n", node.netns, "-6", "route").splitlines()
+        return {line.split()[0] for line in lines if line.startswith("fd53:")}
+
+    before, meanwhile, follow = routes(), [], IngressIPv6.follow
+    monkeypatch.setattr(
+        IngressIPv6, "follow", lambda *args: meanwhile.append(routes()) or follow(*args)
+    )
+    await lab.restart(node)
+    lab.broken = node.networks._machine.damaged = True
+    assert await node.networks.audit() == []
+    assert before
+    assert meanwhile == [before, before]
+    await lab.put(peer)
+    await lab.restart(node)
+    assert ": shoal0" not in sh("ip", "-n", node.netns, "-6", "address")

@@ -94,7 +94,7 @@ class NodeBridge:
 
     def _connect(self) -> None:
         """Create the missing interfaces of the node's network."""
-        links = map(rtnl.parse_link, self._home.dump(rtnl.get_links()))
+        links = list(map(rtnl.parse_link, self._home.dump(rtnl.get_links())))
         if self.bridge not in {link.name for link in links}:
             _make(self._home, self._owner, self.bridge)
         self.link = self.name if self._trunk.make(self.bridge) else self.bridge
@@ -102,6 +102,10 @@ class NodeBridge:
         self.mac = rtnl.parse_link(self._home.ask(rtnl.get_link(self.link))).mac
         # If another program removes the bridge, the next start finds this interface by its alias.
         self._home.send([rtnl.set_alias(self._index, self._owner)])
+        # An existing interface may serve published ports by IPv6, and would lose its addresses.
+        in_use = {link.name for link in links if link.index == self._index}
+        for name in {self.link, self.bridge} - in_use:
+            self._settings.keep(f"net/ipv6/conf/{name}/disable_ipv6", "1")
         self._tune()
 
     def _tune(self) -> None:
@@ -109,8 +113,6 @@ class NodeBridge:
         keep("net/ipv4/ip_forward", "1")
         if Path("/proc/sys/net/ipv4/ip_forward").read_text().strip() != "1":
             raise Unavailable("net.ipv4.ip_forward is 0 and cannot be set: containers need it")
-        for name in {self.link, self.bridge}:
-            keep(f"net/ipv6/conf/{name}/disable_ipv6", "1")
         # `route_localnet` lets 127.0.0.1:PORT of the machine reach containers. `accept_local` saves
         # the kernel a look-up of the source address of each packet. Rules in `ingress/guards.py`
         # prevent abuse of both settings.

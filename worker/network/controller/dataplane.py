@@ -224,6 +224,7 @@ class DataPlane:
                     self._is_settled = True
             self._adopt(networks)
             self._program()
+            self._entry6.disable_if_unused()
 
     def _adopt(self, networks: Sequence[LocalNetwork]) -> None:
         kept = self._journal.lost("networks", [network.id for network in networks])
@@ -336,7 +337,7 @@ class DataPlane:
         self._program_peers()
         self._narrow()
         self._published.renew(all_ports(self._table))
-        self._entry6.forget()
+        self._entry6.refresh()
         self._follow6()
         self._entry6.publish(self._table)
         if member is not None:

@@ -127,8 +127,7 @@ class IngressIPv6:
         restarted. IPv4 continues to work. Raises OSError if another try may succeed a moment later.
         """
         try:
-            self._start(pool, index)
-            self._program(peers)
+            self._start(peers, pool, index)
         except (OSError, Unavailable) as error:
             if isinstance(error, OSError) and error.errno in PASSING:
                 raise
@@ -139,15 +138,15 @@ class IngressIPv6:
             self._subnet, self._stopping = None, False
         return self._subnet is not None
 
-    def _start(self, pool: str, index: int) -> None:
+    def _start(self, peers: Mapping[int, tuple[str, ...]], pool: str, index: int) -> None:
         subnet = node_subnet(pool, index)
         whole = inner_subnet(subnet)
         self._equip_links(subnet)
         self._clean(self._links[0], _addresses(subnet)[0])
-        self._subnet, self._pool = subnet, pool
+        self._subnet, self._pool, self._peers = subnet, pool, dict(peers)
         self._sandboxes.subnet6 = whole
         self._table.load([whole], self._sandboxes.host_targets(1), pool=_INNER)
-        self.forget()
+        self.refresh()
 
     def _equip_links(self, subnet: IPv4Network) -> None:
         """Set the IPv6 addresses of two interfaces, and switch IPv6 on for them.
@@ -213,11 +212,17 @@ class IngressIPv6:
         self._table.set_nodes(peers)
         self._peers = dict(peers)
 
-    def forget(self) -> None:
-        """Remove the IPv6 routes to other nodes. The next `follow` creates them again."""
+    def refresh(self) -> None:
+        """Correct the IPv6 routes to other nodes. Those that are right stay in use."""
         if self._subnet is not None:
-            self._peers = {}
-            self._ways.replace(self._ways.all(()))
+            self._ways.replace(self._ways.all(self._peers))
+            self._table.set_nodes(self._peers)
+
+    def disable_if_unused(self) -> None:
+        """Switch off IPv6 on the interfaces of an earlier daemon, unless published ports use it."""
+        if self._subnet is None:
+            for name in (self._names.bridge, self._names.mesh):
+                self._settings.keep(f"net/ipv6/conf/{name}/disable_ipv6", "1")
 
     @property
     def _ways(self) -> NodeRoutes:

@@ -110,6 +110,7 @@ class Mesh:
             name, MESH_VNI, IPv4Address(address), port, mtu=mtu, mac=mac, proxy=False
         )
         self._home.send([device])
+        self._settings.keep(f"net/ipv6/conf/{name}/disable_ipv6", "1")
         link = self._find()
         assert link is not None
         self.index = link.index
@@ -120,7 +121,6 @@ class Mesh:
         # any address.
         self._settings.keep(f"net/ipv4/conf/{name}/rp_filter", "2")
         self._settings.keep(f"net/ipv4/conf/{name}/route_localnet", "1")
-        self._settings.keep(f"net/ipv6/conf/{name}/disable_ipv6", "1")
         self._home.send(self._give_addresses())
 
     def program(self, peers: Mapping[int, str]) -> None:
