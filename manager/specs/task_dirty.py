@@ -1,8 +1,8 @@
 """Decides whether a task still matches the spec of its service.
 
 The rule is Swarm's, but a change of the endpoint mode, or of ports that are published on all nodes,
-needs no new tasks: these are just entries in network tables. If a client writes out a default
-value, this is not a change.
+needs no new tasks: these are just entries in network tables (but see `_is_unreachable`). If a
+client writes out a default value, this is not a change.
 """
 
 from collections.abc import Sequence
@@ -32,7 +32,9 @@ def is_dirty(service: Service, task: Task, node: Node | None) -> bool:
         return True
     if task.spec_version is not None and task.spec_version == service.spec_version:
         return False
-    if _ports(task.ports) != _ports(defaults.host_ports(service.spec)):
+    if _ports(task.ports) != _ports(defaults.host_ports(service.spec)) or _is_unreachable(
+        service, task
+    ):
         return True
     if task.status.state < TaskState.RUNNING and _awaits_other_port(service, task):
         return True
@@ -51,6 +53,22 @@ def is_dirty(service: Service, task: Task, node: Node | None) -> bool:
 def constraints(spec: TaskSpec) -> tuple[str, ...]:
     """Return the placement constraints of `spec`."""
     return spec.placement.constraints if spec.placement is not None else ()
+
+
+def _is_unreachable(service: Service, task: Task) -> bool:
+    """Whether `service` has got its first port on all nodes, which cannot lead to `task`.
+
+    On internal networks, and on those that each node creates itself, a task gets an address on its
+    node's bridge only if it starts with such a port.
+    """
+    status = task.status
+    if status.node_address or status.state < TaskState.RUNNING or not task.networks_attachments:
+        return False
+    had, has = (
+        any(port.publish_mode != "host" for port in ports)
+        for ports in (task.ports, defaults.endpoint_ports(service.spec))
+    )
+    return has and not had
 
 
 def _awaits_other_port(service: Service, task: Task) -> bool:

@@ -13,16 +13,19 @@ from common.errors import Invalid
 from common.model.base import Version
 from common.model.mounts import Mount, VolumeOptions
 from common.model.node import Role
-from common.model.service import Service, UpdateConfig
+from common.model.service import EndpointSpec, Service, UpdateConfig
 from common.model.task import (
     SECOND,
     ContainerSpec,
     DNSConfig,
     HealthConfig,
+    NetworkAttachment,
+    PortConfig,
     ResourceRequirements,
     Resources,
     RestartPolicy,
     TaskSpec,
+    TaskState,
 )
 from manager.specs import constraint, defaults
 from manager.specs.task_dirty import is_dirty
@@ -283,3 +286,19 @@ def test_an_update_with_empty_limits_replaces_no_task() -> None:
     )
     sent = replace(service, spec=replace(service.spec, task_template=template))
     assert not is_dirty(replace(sent, spec_version=Version(index=9)), build.task(service), None)
+
+
+@pytest.mark.parametrize(("node_address", "dirty"), [("", True), ("10.192.4.2", False)])
+def test_the_first_published_port_replaces_tasks_that_it_cannot_reach(
+    node_address: str, dirty: bool
+) -> None:
+    service = build.service("db")
+    networks = (NetworkAttachment(network_id="internal", addresses=("10.0.1.5/24",)),)
+    task = build.task(service, state=TaskState.RUNNING, networks_attachments=networks)
+    task = replace(task, status=replace(task.status, node_address=node_address))
+    service = replace(service, spec_version=Version(index=9))
+    assert not is_dirty(service, task, None)
+    ports = (PortConfig(target_port=5432),)
+    service = replace(service, spec=replace(service.spec, endpoint_spec=EndpointSpec(ports=ports)))
+    assert is_dirty(service, task, None) is dirty
+    assert not is_dirty(service, replace(task, ports=ports), None)
