@@ -242,7 +242,8 @@ def _attachments(task: Task) -> tuple[Attachment, ...]:
     is_alone &= not routes.is_proxy(task)
     # The network bridge needs the role admin, so a stack gets only the way out by naming none.
     is_isolated = is_alone and bool(task.stack)
-    if asked or is_isolated or (found and (is_alone or _is_entered_by_its_node(task))):
+    is_isolated |= not asked and _is_entered_by_its_node(task)
+    if asked or is_isolated or (found and is_alone):
         # Connect the container to the node's bridge, too. Its priority makes the bridge the default
         # route, because answers to clients of published ports must go back through the node.
         options = {ISOLATED: "true"} if is_isolated else {}
@@ -253,13 +254,13 @@ def _attachments(task: Task) -> tuple[Attachment, ...]:
 
 
 def _is_entered_by_its_node(task: Task) -> bool:
-    """Whether the task has ports in the publish mode "ingress", but no overlay network.
+    """Whether the task has ports in the publish mode "ingress", and a network of its node.
 
-    With an overlay network, the container is connected to the node's bridge anyway.
+    With only overlay networks, the container is connected to the node's bridge anyway.
     """
     published = any(port.publish_mode == "ingress" for port in task.ports)
     own = (item for item in task.networks_attachments if item.network_id != routes.NETWORK_ID)
-    return published and not any(item.addresses for item in own)
+    return published and not all(item.addresses for item in own)
 
 
 def _aliases(task: Task, attachment: NetworkAttachment) -> tuple[str, ...]:

@@ -24,7 +24,7 @@ from common.model.task import (
 )
 from tests.support import build
 from worker.agent.container_config import Plan, plan, stop_grace_s
-from worker.network.model import HostPort
+from worker.network.model import ISOLATED, HostPort
 from worker.volumes.cluster_volumes import Mounted
 
 NODE = NodeDescription(
@@ -239,3 +239,14 @@ def test_the_soft_memory_limit_never_exceeds_the_limit(limit: int, soft_limit: i
         limits=Resources(memory_bytes=limit), reservations=Resources(memory_bytes=64)
     )
     assert plan(task(resources=resources), NODE).body.host_config.memory_reservation == soft_limit
+
+
+@pytest.mark.parametrize("overlays", [0, 1])
+def test_published_ports_reach_a_task_on_a_network_of_its_node_and_open_nothing_else(
+    overlays: int,
+) -> None:
+    overlay = NetworkAttachment(network_id="n2", addresses=("10.0.1.5/24",))
+    networks = (NetworkAttachment(network_id="n1"), *[overlay] * overlays)
+    made = replace(task(), networks_attachments=networks, ports=(PortConfig(target_port=80),))
+    *_, last = plan(made, NODE).attachments
+    assert (last.network_name, last.priority, last.options) == ("bridge", 1, {ISOLATED: "true"})
