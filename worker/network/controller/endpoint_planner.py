@@ -236,6 +236,12 @@ class Planner:
         network = self._here.get(network_id)
         return "" if network.internal or not network.subnet else network.subnet.gateway
 
+    def _gateway_of(self, endpoint: Endpoint) -> str:
+        if endpoint.network_id:
+            return self._gateway(endpoint.network_id)
+        # The endpoint keeps its subnet when the node joins or leaves a cluster.
+        return str(IPv4Interface(endpoint.address).network[1])
+
     def _gateway6(self, network_id: str) -> str:
         """Return the IPv6 gateway of a network of this node; "" if it has none or is internal."""
         if network_id not in self._here:
@@ -324,7 +330,7 @@ class Planner:
         return [
             replace(
                 endpoint,
-                gateway=self._gateway(endpoint.network_id) if endpoint is way else "",
+                gateway=self._gateway_of(endpoint) if endpoint is way else "",
                 gateway6=ways6[endpoint.name] if endpoint.name == way6 else "",
             )
             for endpoint in endpoints
@@ -367,7 +373,7 @@ class Planner:
                 if endpoint.network_id
                 else api_view.BRIDGE,
                 address=endpoint.address,
-                gateway=self._gateway(endpoint.network_id),
+                gateway=self._gateway_of(endpoint),
                 mac=endpoint.mac,
                 address6=endpoint.address6 if endpoint.network_id else "",
                 gateway6=self._gateway6(endpoint.network_id),

@@ -249,3 +249,16 @@ async def test_a_new_sandbox_is_complete_although_the_kernel_refused_a_request(
             assert await node.audit() == [], f"request {number} was refused"
             await node.close_sandbox("c")
     assert number > 5
+
+
+async def test_a_container_from_before_the_join_keeps_the_gateway_of_its_subnet(
+    tmp_path: Path, kernel: FakeKernel
+) -> None:
+    bridge = Attachment(network_id="bridge", network_name="bridge")
+    async with running_node(kernel, tmp_path, joins=False) as node:
+        await node.create(NetworkSpec(name="one"), ONE.network_id)
+        before = await node.open_sandbox(SandboxSpec(id="c", attachments=(bridge,)))
+        await node.join("node", 1, POOL, ADDRESS, 0)
+        after = await node.reconnect("c", (bridge, ONE))
+        assert before.interfaces[0] in after.interfaces
+        assert node._machine.records["c"].node_endpoint.gateway == before.node_gateway
