@@ -7,7 +7,8 @@ from common.errors import Invalid, NotSupported
 
 # Option with kernel settings: NAME=VALUE,…, where IFNAME stands for the interface's name
 ENDPOINT_SYSCTLS = "com.docker.network.endpoint.sysctls"
-_SYSCTL = re.compile(r"^net\.(ipv4|ipv6)\.(conf|neigh)\.IFNAME\.[a-z0-9_]+=[^,/]{1,64}\Z")
+# Docker's CLI sends the options of --network in lower case.
+_SYSCTL = re.compile(r"^net\.(ipv4|ipv6)\.(conf|neigh)\.(IFNAME|ifname)\.[a-z0-9_]+=[^,/]{1,64}\Z")
 
 
 def check(network: str, options: Mapping[str, str]) -> None:

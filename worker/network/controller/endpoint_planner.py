@@ -423,4 +423,4 @@ def _sysctls(link: str, item: Attachment | None) -> dict[str, str]:
     """Return the sysctls for the interface `link` from the options of its endpoint."""
     text = item.options.get(ENDPOINT_SYSCTLS, "") if item is not None else ""
     pairs = (setting.partition("=") for setting in text.split(",") if setting)
-    return {name.replace(".IFNAME.", f".{link}."): value for name, _, value in pairs}
+    return {name.lower().replace(".ifname.", f".{link}."): value for name, _, value in pairs}

@@ -7,6 +7,7 @@ from typing import Any, cast
 
 import pytest
 
+from common.docker import driver_opts
 from common.errors import Forbidden, PortTaken, Unavailable
 from common.model.network import NetworkSpec
 from common.protocol.endpoint_table import NetworkChange
@@ -21,6 +22,7 @@ from tests.unit.worker.network.test_refusals import (
 from tests.unit.worker.network.test_second_join import NETWORKS
 from worker.network import ipv6_forwarding
 from worker.network.controller.dataplane import DataPlane
+from worker.network.controller.endpoint_planner import link_sysctls_on_loopback
 from worker.network.controller.sandbox_operations import SandboxOperations
 from worker.network.ingress import port_allocator
 from worker.network.ingress.port_allocator import Claim
@@ -262,3 +264,12 @@ async def test_a_container_from_before_the_join_keeps_the_gateway_of_its_subnet(
         after = await node.reconnect("c", (bridge, ONE))
         assert before.interfaces[0] in after.interfaces
         assert node._machine.records["c"].node_endpoint.gateway == before.node_gateway
+
+
+@pytest.mark.parametrize("word", ["IFNAME", "ifname"])
+def test_sysctls_of_an_endpoint_can_come_in_lower_case(word: str) -> None:
+    options = {driver_opts.ENDPOINT_SYSCTLS: f"net.ipv4.conf.{word}.log_martians=1"}
+    driver_opts.check("one", options)
+    item = Attachment(network_id="n", network_name="one", options=options)
+    found = link_sysctls_on_loopback(SandboxSpec(id="c", attachments=(item,)))
+    assert found == {"net.ipv4.conf.lo.log_martians": "1"}
