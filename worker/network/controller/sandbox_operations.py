@@ -70,22 +70,25 @@ class SandboxOperations:
         check(spec)
         await self._own.create_own_copies(spec.attachments)
         sandboxes, ports = self._machine.sandboxes, await self._claim_ports(spec)
-        record = None
+        record = unused = None
         try:
             hosts = _read(_HOSTS) if spec.mode == "host" else ""
             machine = Settings(self._settings.text, hosts)
             record = self._planner.open(spec, ports, machine)
-            empty = None if spec.mode == "host" else await self._empty_namespace(spec)
+            empty = unused = None if spec.mode == "host" else await self._empty_namespace(spec)
             if empty is not None:
                 record = record.with_netns(empty.path)
             if early is not None:
                 await early(record.sandbox)
+            unused = None  # `complete` removes the namespace after its own errors
             await self._helper.run(sandboxes.complete, record, empty, self._table)
             self._operations.start(self._prepare_spare())
-        except (OSError, ShoalError) as error:
+        except Exception as error:
             if record is not None:
                 self._planner.give_back(record.legs)
             await self._helper.run(sandboxes.release_ports, spec.id)
+            if unused is not None:
+                await self._helper.run(unused.remove)
             if isinstance(error, OSError):
                 raise refused(f"create the network of container {spec.id[:12]}", error) from error
             raise

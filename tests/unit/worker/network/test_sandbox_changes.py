@@ -273,3 +273,16 @@ def test_sysctls_of_an_endpoint_can_come_in_lower_case(word: str) -> None:
     item = Attachment(network_id="n", network_name="one", options=options)
     found = link_sysctls_on_loopback(SandboxSpec(id="c", attachments=(item,)))
     assert found == {"net.ipv4.conf.lo.log_martians": "1"}
+
+
+async def test_nothing_remains_of_a_sandbox_whose_start_was_given_up(
+    tmp_path: Path, kernel: FakeKernel
+) -> None:
+    async def early(sandbox: object) -> None:
+        raise asyncio.InvalidStateError
+
+    async with running_node(kernel, tmp_path, joins=False) as node:
+        with pytest.raises(asyncio.InvalidStateError):
+            await node.open_sandbox(SandboxSpec(id="c"), early)
+        assert node._planner.node.used == 0
+        assert not list((tmp_path / "run" / "netns").iterdir())
