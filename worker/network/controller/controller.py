@@ -109,7 +109,7 @@ class NetworkController:
         )
         self.attachments = Attachments(
             table=self._table,
-            specs=lambda: (record.spec for record in self._machine.records.values()),
+            specs=lambda: (record.spec for record in self._records().values()),
             node_id=lambda: member.node_id if (member := self._member) else "",
             rng=rng,
             lost=lost,
@@ -402,9 +402,13 @@ class NetworkController:
         await self._operations.run_in_turn(lambda: self._sandboxes.close_sandbox(sandbox_id))
         self.attachments.sandboxes_changed()
 
+    def _records(self) -> dict[str, SandboxRecord]:
+        """Return a copy, because the helper thread adds and removes records at any time."""
+        return self._machine.records.copy()
+
     def sandboxes(self) -> dict[str, Sandbox]:
         """Return all sandboxes by container id."""
-        return {name: record.sandbox for name, record in self._machine.records.items()}
+        return {name: record.sandbox for name, record in self._records().items()}
 
     async def reconnect(self, sandbox_id: str, attachments: tuple[Attachment, ...]) -> Sandbox:
         """Replace the networks of a running sandbox by `attachments`.
@@ -466,7 +470,7 @@ class NetworkController:
 
     def containers(self, network_id: str) -> dict[str, Any]:
         """Return the field `Containers` of a network, with the containers of this node."""
-        return api_view.containers(network_id, self._machine.records.values())
+        return api_view.containers(network_id, self._records().values())
 
     @property
     def in_cluster(self) -> bool:

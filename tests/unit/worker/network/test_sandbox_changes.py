@@ -286,3 +286,13 @@ async def test_nothing_remains_of_a_sandbox_whose_start_was_given_up(
             await node.open_sandbox(SandboxSpec(id="c"), early)
         assert node._planner.node.used == 0
         assert not list((tmp_path / "run" / "netns").iterdir())
+
+
+async def test_sandboxes_can_be_listed_while_one_is_added(
+    tmp_path: Path, kernel: FakeKernel
+) -> None:
+    async with running_node(kernel, tmp_path) as node:
+        await node.open_sandbox(SandboxSpec(id="c"))
+        listing = node.attachments._specs()
+        await node.open_sandbox(SandboxSpec(id="d"))
+        assert [spec.id for spec in listing] == ["c"]
