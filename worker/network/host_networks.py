@@ -12,6 +12,7 @@ from worker.network.netlink.rtnl import Address, Route
 # maximum number of networks of each kind to report, because a router may have a million routes
 RANGES_MAX = 64
 ADDRESSES_MAX = 16
+_PREFIX_MIN = 8  # wider ranges, such as 0.0.0.0/1 and 128.0.0.0/1, are the default route of a VPN
 
 
 class HostNetworks(NamedTuple):
@@ -36,7 +37,7 @@ def surroundings(
     told = [
         route
         for route in routes
-        if route.unicast and route.destination.prefixlen and route.index not in own
+        if route.unicast and route.destination.prefixlen >= _PREFIX_MIN and route.index not in own
     ]
     return HostNetworks(
         _widest(route.destination for route in told if route.by_kernel),

@@ -44,3 +44,8 @@ def test_with_too_many_routes_managers_get_the_widest() -> None:
 def test_a_kernel_without_ipv6_has_no_ipv6_addresses() -> None:
     """Asked for them, it lists those of IPv4."""
     assert surroundings((), (), [Address(2, IPv4Interface("192.0.2.5/24"))]).ipv6 == ()
+
+
+def test_the_default_route_of_a_vpn_hides_no_other_routes() -> None:
+    routes = map(route, ("0.0.0.0/1", "128.0.0.0/1", "10.0.1.0/24"))
+    assert surroundings(routes, ()).routes == ("10.0.1.0/24",)
