@@ -10,7 +10,7 @@ chains.
 import json
 import logging
 import subprocess
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from common import programs
 from worker.network.drift import KernelFact
@@ -81,14 +81,15 @@ class Firewalld:
         Set `warnings` if firewalld still blocks packets that it should accept. If firewalld does
         not run, nothing happens.
         """
-        self.warnings = ()
-        if not self._runs():
-            return
-        zones, wanted = self._zones(), self._wanted()
+        self.warnings = tuple(self._admit(self._zones())) if self._runs() else ()
+
+    def _admit(self, zones: Mapping[str, str] | None) -> Iterator[str]:
+        """Change the trusted zone, and yield the warnings. `zones`: the result of `_zones`."""
+        wanted = self._wanted()
         if zones is None:
-            self.warnings = (
+            yield (
                 "the firewall of this machine (firewalld) rejects packets to and from "
-                "containers, and does not answer; run: systemctl restart firewalld",
+                "containers, and does not answer; run: systemctl restart firewalld"
             )
             return
         for link in self._trusted - wanted:
@@ -98,43 +99,47 @@ class Firewalld:
         for link in sorted(without_zone(wanted, zones)):
             if self._ask("zone", "addInterface", "ss", _ZONE, link) is None:
                 self._refused.add(link)
-                self.warnings += (
+                yield (
                     "the firewall of this machine (firewalld) rejects packets to and "
                     "from containers; allow them: "
                     f"firewall-cmd --permanent --zone={_ZONE} --add-interface={link}; "
-                    "firewall-cmd --reload",
+                    "firewall-cmd --reload"
                 )
             else:
                 self._trusted.add(link)
-        self._warn_about_open_links()
+        yield from self._warn_about_open_links()
 
-    def _warn_about_open_links(self) -> None:
-        """Add a warning if firewalld blocks bridges that should be open to other machines.
+    def _warn_about_open_links(self) -> Iterator[str]:
+        """Yield a warning if firewalld blocks bridges that should be open to other machines.
 
         Only a policy in firewalld's permanent configuration can open them.
         """
         is_open = [link for link, is_open in self._links().items() if is_open]
         if is_open and not lets_in(self._ask("policy", "getActivePolicies") or '{"data": [{}]}'):
             policy = "firewall-cmd --permanent --policy=containers"
-            self.warnings += (
+            yield (
                 f"the firewall of this machine (firewalld) blocks access from outside to "
                 f"{', '.join(is_open)}, except to published ports; allow it: "
                 "firewall-cmd --permanent --new-policy=containers; "
                 f"{policy} --add-ingress-zone=ANY; {policy} --add-egress-zone={_ZONE}; "
                 f"{policy} --set-target=ACCEPT; "
-                "firewall-cmd --reload",
+                "firewall-cmd --reload"
             )
 
     def missing(self) -> set[KernelFact]:
         """Return Shoal's links that are in no zone of firewalld.
 
         firewalld rejects packets that are forwarded from or to such links. Links that firewalld
-        refused to add to a zone are left out.
+        refused to add to a zone are left out, and tried again here. Also update `warnings`.
         """
-        zones = self._zones() if self._runs() else None
-        if zones is None:
+        if not self._runs():
+            self.warnings = ()
             return set()
-        return {("zone", link) for link in without_zone(self._wanted() - self._refused, zones)}
+        zones = self._zones()
+        links = set() if zones is None else without_zone(self._wanted() - self._refused, zones)
+        if zones is None or self.warnings or self._refused:
+            self.warnings = tuple(self._admit(zones))
+        return {("zone", link) for link in links}
 
     def withdraw(self) -> None:
         """Remove Shoal's links from firewalld's trusted zone."""

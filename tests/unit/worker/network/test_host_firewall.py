@@ -1,6 +1,7 @@
 """Tests which chains of the machine's own firewall block containers, and the rules for them."""
 
 import errno
+import json
 from pathlib import Path
 from subprocess import CompletedProcess
 from typing import cast
@@ -249,3 +250,25 @@ def test_the_admins_rules_for_shoals_interface_stay(iptables: FakeIptables) -> N
 
 def test_a_rule_that_refuses_all_packets_need_not_be_the_last() -> None:
     assert host_firewall.refuses("-A FORWARD -j REJECT\n-A FORWARD -i wg0 -j ACCEPT")
+
+
+def test_firewalld_is_asked_again_and_its_warnings_follow(monkeypatch: pytest.MonkeyPatch) -> None:
+    failing, trusted = {"addInterface"}, []
+
+    def ask(part: str, method: str, *arguments: str) -> str | None:
+        if method in failing:
+            return None
+        trusted.extend(arguments[2:])
+        return json.dumps({"data": [{"trusted": {"interfaces": trusted}}]})
+
+    wall = firewalld.Firewalld(cast(Channel, None), "shoal0", dict)
+    monkeypatch.setattr(wall, "_runs", lambda: True)
+    monkeypatch.setattr(wall, "_ask", ask)
+    wall.admit()
+    assert (wall.missing(), len(wall.warnings)) == (set(), 1)
+    failing.clear()
+    assert (wall.missing(), wall.warnings, trusted) == (set(), (), ["shoal0+"])
+    failing.add("getActiveZones")
+    assert (wall.missing(), len(wall.warnings)) == (set(), 1)
+    monkeypatch.setattr(wall, "_runs", lambda: False)
+    assert (wall.missing(), wall.warnings) == (set(), ())
