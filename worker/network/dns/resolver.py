@@ -25,6 +25,8 @@ _BIGGEST_UDP = 4096
 _BYTES_PER_UNIT = 1024
 _TCP_IDLE_S = 10.0
 _MOST_PENDING = 128  # maximum number of forwarded queries and TCP connections of one sandbox
+# Further queries by UDP wait for their turn: clients repeat a failed one at once, and then give up.
+_MOST_QUEUED, _QUEUED_S = 1024, 2.0
 
 log = logging.getLogger(__name__)
 
@@ -47,6 +49,7 @@ class Resolver:
         self._servers = tuple(servers)
         self._rng = rng
         self._pending = BackgroundTasks()
+        self._forwarding = asyncio.Semaphore(_MOST_PENDING)
         self._budget = budget.Budget()
         self._turn = asyncio.Lock()  # of the TCP connections
         self._readers: dict[socket.socket, Callable[[socket.socket], None]] = {}
@@ -97,7 +100,7 @@ class Resolver:
         else:
             reply = self._own(query, stream=False)
             if reply is None:
-                if self._pending.count < _MOST_PENDING:
+                if self._pending.count < _MOST_QUEUED:
                     self._pending.start(
                         self._forward_datagram(sock, query, data, asker), "DNS query"
                     )
@@ -126,7 +129,11 @@ class Resolver:
 
     async def _forward(self, query: Query, data: bytes, stream: bool) -> bytes:
         self._budget.spend(budget.SOCKET)
-        answer = await self._upstream.ask(data, self._servers, stream=stream)
+        answer = None
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_QUEUED_S) as queued, self._forwarding:
+                queued.reschedule(None)
+                answer = await self._upstream.ask(data, self._servers, stream=stream)
         return answer if answer is not None else message.refuse(query, message.SERVFAIL)
 
     def _accept(self, listener: socket.socket) -> None:

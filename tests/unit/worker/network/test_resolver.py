@@ -3,6 +3,7 @@
 Each query gets one answer, whatever its content is. No answer is older than the endpoint table.
 """
 
+import asyncio
 import random
 import socket
 from typing import Any
@@ -186,3 +187,18 @@ def test_after_any_changes_exactly_the_active_tasks_have_dns_names(
 def addresses(resolver: Resolver, name: str) -> set[str]:
     (answer,) = ask(resolver, dns_wire.make_query(7, name, A))
     return {socket.inet_ntoa(record) for record in dns_wire.parse_answer(answer).records}
+
+
+@pytest.mark.parametrize(("takes_s", "answered"), [(0.05, 400), (3, 128)])
+async def test_a_burst_of_forwarded_queries_waits_for_a_while(
+    monkeypatch: pytest.MonkeyPatch, takes_s: float, answered: int
+) -> None:
+    async def forward(*_: object, **__: object) -> bytes:
+        return await asyncio.sleep(takes_s, b"answer")  # in virtual time
+
+    monkeypatch.setattr(NoUpstream, "ask", forward)
+    resolver = make_resolver(Table())
+    sent = [ask(resolver, dns_wire.make_query(id, "example.org", A)) for id in range(400)]
+    await resolver._pending.wait()
+    assert all(sent)
+    assert sent.count([b"answer"]) == answered
