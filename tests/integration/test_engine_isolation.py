@@ -15,7 +15,7 @@ from common.model.image import ImageConfig
 from common.model.mounts import Mount, TmpfsOptions, VolumeOptions
 from common.model.task import Ulimit
 from tests.support.fake_node import RUNTIME, EngineNode, busybox_root, engine_node, own_words
-from tests.support.inside import begin, inside, status
+from tests.support.inside import begin, inside, path_through_descriptors, status
 from worker.engine.logs.logs import LogQuery
 from worker.runtime import capabilities
 
@@ -537,3 +537,14 @@ async def test_a_trial_refuses_a_script_that_its_user_cannot_read(
     body = ContainerCreate(image="busybox", cmd=("/start",), user="app", host_config=host)
     with pytest.raises(Invalid, match="permission denied"):
         await node.engine.try_start(await node.engine.create(body, owner="task"))
+
+
+@pytest.mark.built_in
+async def test_a_program_of_the_machine_is_not_found_through_a_descriptor(
+    node: EngineNode, tmp_path: Path
+) -> None:
+    """CVE-2024-21626: the kernel looks a program up before it closes descriptors for the exec."""
+    env = (path_through_descriptors(tmp_path),)
+    ref = await node.engine.create(ContainerCreate(image="busybox", cmd=("outside",), env=env))
+    with pytest.raises(Invalid, match="not found"):
+        await node.engine.start(ref)

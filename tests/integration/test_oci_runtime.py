@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from tests.support.fake_node import busybox_root
+from tests.support.inside import path_through_descriptors
 from worker.runtime import cgroups
 from worker.runtime.oci import bundle, commands
 from worker.runtime.oci.containers import Containers
@@ -428,3 +429,20 @@ def test_a_container_cannot_change_the_program_that_starts_it(tool: Tool) -> Non
     assert done.returncode == 0
     exe = f"/proc/{tool.state('exe')['pid']}/exe"
     assert os.statvfs(exe).f_flag & os.ST_RDONLY
+
+
+def test_a_program_of_the_machine_is_not_found_through_a_descriptor(tool: Tool) -> None:
+    env = [path_through_descriptors(tool.base)]
+    directory = tool.bundle("one", "", process__args=["outside"], process__env=env)
+    assert "not found" in tool("run", "-b", directory, "one").stderr
+
+
+def test_an_exec_finds_no_program_of_the_machine_through_a_descriptor(tool: Tool) -> None:
+    assert tool("run", "-d", "-b", tool.bundle("one", "sleep 100"), "one", **SILENT).returncode == 0
+    path = path_through_descriptors(tool.base)
+    directory = os.open(tool.base, os.O_RDONLY)
+    try:
+        done = tool("exec", "--env", path, "one", "outside", pass_fds=(directory,))
+    finally:
+        os.close(directory)
+    assert "not found" in done.stderr

@@ -1,6 +1,7 @@
 """Runs scripts in real containers."""
 
 import asyncio
+from pathlib import Path
 
 from common.model.container import ContainerCreate, HostConfig
 from tests.support.fake_node import EngineNode
@@ -44,3 +45,15 @@ def is_expected_exit_code(code: int | None, exited: int) -> bool:
     Before Linux 6.15, only the parent process could learn the exit code. Then it may be 255.
     """
     return code == exited or (code == 255 and default.kernel_version() < (6, 15))
+
+
+def path_through_descriptors(directory: Path) -> str:
+    """Create the program `outside` in a directory of the machine.
+
+    Return a variable PATH that finds it if a directory of the same mount is still open.
+    """
+    (directory / "outside").write_text("#!/bin/echo\n")
+    (directory / "outside").chmod(0o755)
+    top = next(path for path in directory.parents if path.is_mount())
+    way = "../" * 20 + str(directory.relative_to(top))
+    return "PATH=" + ":".join(f"/proc/self/fd/{number}/{way}" for number in range(3, 64))

@@ -103,6 +103,16 @@ def _mount_base(plan: Plan, base: BaseMounts) -> MountedBase:
     return MountedBase(namespace, place, parts, covered, sysctls)
 
 
+def _close_descriptors(held: tuple[int, ...], preserved: int) -> None:
+    """Close the descriptors after stdio and the `preserved` ones; those in `held` at the exec.
+
+    `held` must have no directory. The kernel looks up the program and its interpreter before it
+    closes anything, so /proc/self/fd/N/.. would lead to the machine's files (CVE-2024-21626).
+    """
+    sc.close_all_but(*range(3, 3 + preserved), *held)
+    sc.close_on_exec_from(3 + preserved)
+
+
 def run(report: int, body: Callable[[], None]) -> NoReturn:
     """Call `body`, which must execute a program. Runs in a new child.
 
@@ -180,10 +190,10 @@ class Child:
         os.umask(0o022)
         apparmor.set()
         # Do this before the container's seccomp filter and its limit of open files apply.
-        held = tuple(fd for fd in (stage.report, stage.users) if fd >= 0)
-        sc.close_on_exec_from(3 + (gate.preserved if gate else 0))
-        if plan.init and gate is None:
-            sc.close_all_but(*held)
+        held = tuple(
+            fd for fd in (stage.report, stage.users, gate.start if gate else -1) if fd >= 0
+        )
+        _close_descriptors(held, gate.preserved if gate else 0)
         program = self._prepare(process, account, directory, stage.filter, stage.users, plan.init)
         if gate is None:
             program.execute(plan.init, held)
@@ -237,6 +247,7 @@ class Child:
         container: int,
         cgroup: str,
         stdio: Stdio,
+        report: int,
         filter_: bytes,
         join: bool,
         preserved: int = 0,
@@ -262,7 +273,7 @@ class Child:
         user_ns = container if process.mapping.uids else -1
         account = process_setup.account_in(process)
         apparmor.set()
-        sc.close_on_exec_from(3 + preserved)
+        _close_descriptors((report, container), preserved)
         program = self._prepare(process, account, process.cwd, filter_, user_ns)
         program.execute(init=False)
 

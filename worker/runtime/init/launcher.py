@@ -150,7 +150,7 @@ class Launcher:
                 container_init.run(
                     report,
                     lambda: self._child.exec_process(
-                        process, container, cgroup, stdio, filter_, join, preserved
+                        process, container, cgroup, stdio, report, filter_, join, preserved
                     ),
                 )
         return pid, pidfd
