@@ -446,3 +446,26 @@ def test_an_exec_finds_no_program_of_the_machine_through_a_descriptor(tool: Tool
     finally:
         os.close(directory)
     assert "not found" in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("rules", "text"),
+    [
+        ([], "not permitted"),
+        ([{"allow": True, "type": "c", "major": 1, "minor": 201, "access": "r"}], "not permitted"),
+        ([{"allow": True, "access": "rwm"}], "No such device"),
+    ],
+)
+def test_a_device_is_refused_unless_a_rule_allows_it(
+    tool: Tool, rules: list[dict[str, Any]], text: str
+) -> None:
+    device = {"path": "/dev/none", "type": "c", "major": 1, "minor": 200}  # it has no driver
+    directory = tool.bundle(
+        "one",
+        "cat /dev/null && cat /dev/none",
+        linux__devices=[device],
+        linux__resources__devices=rules,
+    )
+    done = tool("run", "-b", directory, "one")
+    assert "/dev/none" in done.stderr
+    assert text in done.stderr
