@@ -280,7 +280,7 @@ async def test_resource_limits_apply_inside_a_container(node: EngineNode) -> Non
     limits = [str(64 << 20), "50000", "20", "512"]
     if node.engine._hierarchy.version == 2:
         files = "memory.max cpu.max pids.max cpu.weight"
-        limits = [str(64 << 20), "50000", "100000", "20", "20"]
+        limits = [str(64 << 20), "50000", "100000", "20", "50" if RUNTIME == "shoal" else "20"]
     script = f"cd /sys/fs/cgroup; cat {files}; ulimit -n; cat /proc/self/oom_score_adj; nproc"
     text = await inside(node, script, host)
     assert text.split() == [*limits, "64", "300", "1"]

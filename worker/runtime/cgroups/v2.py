@@ -145,8 +145,11 @@ def _weight(what: str, given: int) -> Write:
 
 
 def weight(shares: int) -> int:
-    """Convert cpu.shares of version 1 (2 … 262144) to cpu.weight (1 … 10000)."""
-    return 1 + ((max(shares, 2) - 2) * 9999) // 262142
+    """Convert cpu.shares of version 1 (2 … 262144) to cpu.weight (1 … 10000).
+
+    The scale is the kernel's: the default of 1024 shares is the default weight of 100.
+    """
+    return min(max(round(shares * 100 / 1024), 1), 10000)
 
 
 def io_weight(given: int) -> int:

@@ -52,7 +52,7 @@ def test_limits_become_cgroup_v2_files() -> None:
         ("memory.max", "100"),
         ("memory.swap.max", "150"),
         ("memory.low", "50"),
-        ("cpu.weight", "39"),
+        ("cpu.weight", "100"),
         ("cpu.max", "50000 100000"),
         ("cpuset.cpus", "0-1"),
         ("pids.max", "20"),
@@ -70,7 +70,10 @@ def test_unlimited_pids_and_swap_are_written_as_max() -> None:
     ]
 
 
-@pytest.mark.parametrize(("shares", "expected"), [(2, 1), (1024, 39), (262144, 10000), (0, 1)])
+@pytest.mark.parametrize(
+    ("shares", "expected"),
+    [(2, 1), (1024, 100), (2048, 200), (262144, 10000), (1 << 20, 10000), (0, 1)],
+)
 def test_cpu_shares_become_a_cgroup_v2_weight(shares: int, expected: int) -> None:
     assert weight(shares) == expected
 
