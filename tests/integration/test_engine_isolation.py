@@ -548,3 +548,9 @@ async def test_a_program_of_the_machine_is_not_found_through_a_descriptor(
     ref = await node.engine.create(ContainerCreate(image="busybox", cmd=("outside",), env=env))
     with pytest.raises(Invalid, match="not found"):
         await node.engine.start(ref)
+
+
+@pytest.mark.built_in
+async def test_a_container_may_open_the_tun_device_that_it_creates(node: EngineNode) -> None:
+    """Images of VPNs do this. The machine need not have the driver."""
+    assert "not permitted" not in await inside(node, "mknod /dev/tun c 10 200; true </dev/tun")

@@ -30,6 +30,15 @@ USUAL: tuple[dict[str, Any], ...] = (
     ),
     {"allow": True, "type": "c", "major": 136, "access": "rwm"},
 )
+# /dev/net/tun, which VPNs create or bind. Like runc, the runtime allows it although the OCI
+# configuration has no rule for it. A new interface still needs CAP_NET_ADMIN.
+TUN: dict[str, Any] = {"allow": True, "type": "c", "major": 10, "minor": 200, "access": "rwm"}
+
+
+def with_tun(resources: dict[str, Any]) -> dict[str, Any]:
+    """If `resources` restricts devices, add the rule `TUN`."""
+    rules = resources.get("devices")
+    return resources | {"devices": [*rules, TUN]} if rules else resources
 
 
 class Exempt(NamedTuple):

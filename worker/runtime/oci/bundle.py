@@ -7,7 +7,7 @@ Others are ignored.
 from typing import Any
 
 from worker.runtime import capabilities, mount_options
-from worker.runtime.cgroups.devices import DENY_ALL, USUAL
+from worker.runtime.cgroups.devices import DENY_ALL, TUN, USUAL
 from worker.runtime.oci_plan import PREFIX, PlanError, refusing_wrong_fields
 from worker.runtime.sysctls import namespace_of
 
@@ -104,7 +104,7 @@ def _absolute(path: str, bundle: str) -> str:
 
 def _with_usual_devices(resources: dict[str, Any]) -> dict[str, Any]:
     """Allow /dev/null and other usual devices. As with runc, all others need a rule."""
-    return resources | {"devices": [DENY_ALL, *(resources.get("devices") or ()), *USUAL]}
+    return resources | {"devices": [DENY_ALL, *(resources.get("devices") or ()), *USUAL, TUN]}
 
 
 def _mount(entry: dict[str, Any], bundle: str) -> dict[str, Any]:

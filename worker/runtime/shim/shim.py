@@ -24,6 +24,7 @@ from collections.abc import Callable
 from typing import Any
 
 from worker.runtime import cgroups, ipc, logfile, oci_plan, state_file
+from worker.runtime.cgroups.devices import with_tun
 from worker.runtime.init import container_init, launcher, trial
 from worker.runtime.init.exec import TRIAL_S
 from worker.runtime.plan import Plan
@@ -249,7 +250,7 @@ class Shim:
                 return
             stdio = self._stdio(container, steps, ends)
             report, reported = ends.pipe()
-            self._hierarchy.create(steps.cgroup, steps.resources)
+            self._hierarchy.create(steps.cgroup, with_tun(steps.resources))
             self._supervisor.watch_oom(container, steps)
             pid, pidfd = self._launcher.start(steps, stdio, reported, connected=connected)
             ends.keep(report)
