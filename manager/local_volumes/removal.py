@@ -17,7 +17,6 @@ from manager.api.nodes import find_node
 from manager.local_volumes import copies, sizes
 from manager.local_volumes.copies import ShownCopy
 from manager.local_volumes.node_volumes import Asks
-from manager.specs import extensions
 from manager.specs.node_release import VOLUME_RECORDS, check_managers, check_release
 from manager.store.store import Store, Tx, View
 from manager.volume_rules import changes, records, users
@@ -99,8 +98,7 @@ def _check_services(view: View, copy: ShownCopy, *, keeps_stopped: bool, is_alon
         return  # with this, the user chooses the files that the tasks have now
     for name in copy.services:
         service = view.find(Service, name=name.lower())[0]
-        is_scheduled = extensions.parse_stored(service.spec).schedule is not None
-        if not (keeps_stopped or is_scheduled or users.is_active(service)):
+        if not (keeps_stopped or users.needs(view, service, copy.name)):
             continue
         can_scale = service.spec.mode.replicated is not None and not keeps_stopped
         remedy = f"shoal service scale {name}=0" if can_scale else f"shoal service rm {name}"

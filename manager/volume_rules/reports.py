@@ -94,7 +94,9 @@ def _gone(view: View, record: VolumeRecord, copy: VolumeCopy, *, was_away: bool)
         return record
     # Who stops the services first, and deletes the volume then, wants to start empty.
     services = users.services_of(view, record.id)
-    is_needed = any(users.name_of(s) in copy.users and users.is_active(s) for s in services)
+    is_needed = any(
+        users.name_of(s) in copy.users and users.needs(view, s, record.id) for s in services
+    )
     if was_away or is_needed or copy.is_lost:
         return records.with_copy(record, replace(copy, is_missing=True, is_lost=True))
     if len(record.having(USED)) > 1 and copy.node_id != record.home:

@@ -39,6 +39,13 @@ def is_active(service: Service) -> bool:
     return mode.global_ is not None or (not mode.is_job and defaults.replicas(service.spec) > 0)
 
 
+def needs(view: View, service: Service, volume: str) -> bool:
+    """Whether `service`, which mounts `volume`, starts tasks with it without a user's command."""
+    if extensions.parse_stored(service.spec).schedule is not None:
+        return True
+    return is_active(service)
+
+
 def services_of(
     view: View, volume: str, node: Node | None = None, *, removed: bool = False
 ) -> list[Service]:

@@ -4,10 +4,10 @@ import pytest
 from msgspec.structs import replace
 
 from common.errors import Conflict
-from common.model.extension_labels import STACK, VOLUMES
+from common.model.extension_labels import SCHEDULE, STACK, VOLUMES
 from common.model.mounts import Mount
 from common.model.node import Availability, Node, NodeState
-from common.model.service import ReplicatedService, Service, ServiceMode
+from common.model.service import ReplicatedJob, ReplicatedService, Service, ServiceMode
 from common.model.task import ContainerSpec
 from common.model.volume import VolumeRecord
 from manager.api import service_warnings
@@ -321,3 +321,14 @@ async def test_replicas_start_on_machines_from_an_earlier_cluster(disks: Disks) 
     await disks.rest()
     assert sorted(disks.where(web)) == list(NODES)
     assert "has different files" in disks.why(web)
+
+
+async def test_the_deleted_volume_of_a_scheduled_job_counts_as_lost(disks: Disks) -> None:
+    job = await disks.create("report")
+    [home] = disks.where(job)
+    await disks.remove(job)
+    mode = ServiceMode(replicated_job=ReplicatedJob())
+    spec = replace(job.spec, mode=mode, labels={SCHEDULE: "0 3 * * *"})
+    job = await disks.world.services.create(spec)
+    await disks.delete(home)
+    assert "has lost the files of its volume data" in disks.why(job)
