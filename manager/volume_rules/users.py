@@ -43,7 +43,12 @@ def needs(view: View, service: Service, volume: str) -> bool:
     """Whether `service`, which mounts `volume`, starts tasks with it without a user's command."""
     if extensions.parse_stored(service.spec).schedule is not None:
         return True
-    return is_active(service)
+    if (local_volumes.slot_with(service, volume) or 0) <= local_volumes.most_tasks(service):
+        return is_active(service)
+    # Its slot was scaled away, unless the numbers of the slots have gaps.
+    return is_active(service) and any(
+        task.desired_state.to_run for task in tasks_with(view, service, volume)
+    )
 
 
 def services_of(

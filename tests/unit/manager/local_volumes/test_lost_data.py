@@ -13,6 +13,7 @@ from common.model.volume import VolumeRecord
 from manager.api import service_warnings
 from manager.diagnosis.problems import all_problems
 from manager.dry_run.planner import Planner
+from manager.local_volumes import removal
 from tests.support import build
 from tests.support.memory_proposer import LoopClock
 from tests.unit.manager.local_volumes.disks import NODES, Disks, other
@@ -332,3 +333,17 @@ async def test_the_deleted_volume_of_a_scheduled_job_counts_as_lost(disks: Disks
     job = await disks.world.services.create(spec)
     await disks.delete(home)
     assert "has lost the files of its volume data" in disks.why(job)
+
+
+async def test_the_volume_of_a_slot_that_was_scaled_away_may_go(disks: Disks) -> None:
+    def chosen(name):
+        return removal.chosen(disks.world.store.view(), name, node="", stack="", caller=None)
+
+    db = await disks.create("db", "data-{{.Task.Slot}}", replicas=3)
+    await disks.update(db, replicas=2)
+    with pytest.raises(Conflict, match="needs volume data-2"):
+        chosen("data-2")
+    [copy] = chosen("data-3")
+    await disks.delete(copy.node_id, "data-3")
+    await disks.update(db, replicas=3)
+    assert (len(disks.where(db)), disks.why(db), disks.stale) == (3, "", [])
