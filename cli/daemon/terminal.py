@@ -119,14 +119,20 @@ def detach_option(command: F) -> F:
 
 
 def relay_terminal(
-    raw: socket.socket, started: bytes, *, stdin: bool, is_tty: bool, keys: str = ""
+    raw: socket.socket,
+    started: bytes,
+    *,
+    stdin: bool,
+    is_tty: bool,
+    keys: str = "",
+    output: "Output | None" = None,
 ) -> bool:
     """Print the output that arrives on the connection until its end. With `stdin`, also send input.
 
     Returns True if the user detached by typing `keys` (default: Ctrl-P Ctrl-Q) on a terminal. In
     this case, the process continues to run. Raises HttpError if the output is cut off.
     """
-    output, has_left = Output(is_tty), False
+    output, has_left = output or Output(is_tty), False
     escape = detach_keys.DetachKeys(detach_keys.keys(keys))
     output.feed(started)
     raw.setblocking(False)
@@ -228,6 +234,7 @@ class Output:
     def __init__(self, is_tty: bool) -> None:
         self._is_tty = is_tty
         self._rest = b""  # the beginning of an incomplete frame
+        self.size = 0  # bytes of output so far, without the framing
 
     def feed(self, data: bytes) -> None:
         """Print the output in `data`.
@@ -235,6 +242,7 @@ class Output:
         Raises CliError if the daemon sent an error instead of the remaining output.
         """
         if self._is_tty:
+            self.size += len(data)
             _write(1, [data])
             return
         data = self._rest + data
@@ -248,6 +256,7 @@ class Output:
                 _write(last, pieces)
                 pieces, last = [], stream
             pieces.append(data[begin + _FRAME.size : end])
+            self.size += size
             begin = end
         _write(last, pieces)
         self._rest = data[begin:]

@@ -10,7 +10,7 @@ import click
 
 from cli.daemon.client import Client
 from cli.daemon.errors import CliError
-from cli.daemon.terminal import exit_code, follow_size, raw_terminal, relay_terminal
+from cli.daemon.terminal import Output, exit_code, follow_size, raw_terminal, relay_terminal
 from cli.flags import types
 from cli.flags.exec_options import exec_options
 from cli.output.command import pass_client
@@ -59,8 +59,9 @@ def exec_in_service(
     id = client.post(f"/services/{service}/exec", config, **place)["Id"]
     if detach:
         client.post(f"/shoal/exec/{id}/start", {"Detach": True, "Tty": tty})
-    has_left = detach or _attach(client, id, interactive=interactive, tty=tty)
-    return _exit_code(client, id, has_left=has_left)
+    output = Output(tty)
+    has_left = detach or _attach(client, id, output, interactive=interactive, tty=tty)
+    return _exit_code(client, id, output.size, has_left=has_left)
 
 
 def target(ref: str) -> tuple[str, dict[str, object]]:
@@ -75,17 +76,23 @@ def target(ref: str) -> tuple[str, dict[str, object]]:
     return service, {"slot": int(place)} if is_number(place) else {"node": place}
 
 
-def _attach(client: Client, id: str, *, interactive: bool, tty: bool) -> bool:
+def _attach(client: Client, id: str, output: Output, *, interactive: bool, tty: bool) -> bool:
     """Connect the terminal to the command. Return True if the user has detached."""
     raw, started = client.hijack(f"/shoal/exec/{id}/start", {"Detach": False, "Tty": tty})
     if tty and sys.stdout.isatty():
         follow_size(client, f"/shoal/exec/{id}/resize")
     with contextlib.closing(raw), raw_terminal(tty and interactive):
-        return relay_terminal(raw, started, stdin=interactive, is_tty=tty)
+        return relay_terminal(raw, started, stdin=interactive, is_tty=tty, output=output)
 
 
-def _exit_code(client: Client, id: str, *, has_left: bool) -> int:
+def _exit_code(client: Client, id: str, received: int, *, has_left: bool) -> int:
     found = client.get(f"/shoal/exec/{id}/json")
     if found["Error"]:
         raise CliError(found["Error"])
-    return exit_code(found, has_left=has_left)
+    code, size = exit_code(found, has_left=has_left), found.get("OutputBytes", 0)
+    if received < size and not has_left:
+        raise CliError(
+            f"the output is incomplete: the connection ended after {received:,} of {size:,} bytes; "
+            f"the command itself has exited with {code}"
+        )
+    return code

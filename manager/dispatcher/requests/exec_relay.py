@@ -40,6 +40,7 @@ class RemoteExec:
         self.error = ""
         self.started = False
         self.has_output = False
+        self.output_bytes = 0  # by which a client notices that the end of the output is missing
         self.ended = asyncio.Event()
         self._requests = requests
         # The agent sends only as much output as it was allowed, so this queue cannot grow without
@@ -107,6 +108,7 @@ class RemoteExec:
         match reply:
             case ExecOutput():
                 self.has_output = True
+                self.output_bytes += len(reply.data)
                 if self._requests.spend(reply.request_id) and len(reply.data) <= 4 * PIECE:
                     self._output.append((reply.stream, reply.data))
                     self._news.set()

@@ -156,6 +156,7 @@ class ServiceExecRoutes:
                 "Running": entry.started and not entry.ended.is_set(),
                 "ExitCode": entry.exit_code,
                 "Error": entry.error,
+                "OutputBytes": entry.output_bytes,
                 "TaskID": entry.request.task_id,
                 "NodeID": entry.node_id,
             }

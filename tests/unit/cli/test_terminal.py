@@ -12,9 +12,12 @@ from collections.abc import Iterator
 from types import SimpleNamespace
 
 import pytest
+from click.testing import CliRunner
 
 from cli.daemon import terminal
+from cli.daemon.client import Client
 from cli.daemon.errors import HttpError
+from cli.main import shoal
 
 
 @pytest.fixture
@@ -106,3 +109,19 @@ def test_output_that_ends_within_a_frame_is_an_error() -> None:
     theirs.close()
     with ours, pytest.raises(HttpError):
         terminal.relay_terminal(ours, b"\1\0\0\0\0\0\0\4du", stdin=False, is_tty=False)
+
+
+@pytest.mark.parametrize(
+    ("told", "code"), [({"OutputBytes": 9}, 1), ({"OutputBytes": 4}, 0), ({}, 0)]
+)
+def test_service_exec_fails_if_its_output_ends_early_between_frames(
+    monkeypatch: pytest.MonkeyPatch, told: dict[str, int], code: int
+) -> None:
+    ours, theirs = socket.socketpair()
+    theirs.close()
+    monkeypatch.setattr(
+        Client, "call", lambda *_, **__: {"Id": "x", "ExitCode": 0, "Error": ""} | told
+    )
+    monkeypatch.setattr(Client, "hijack", lambda *_: (ours, b"\1\0\0\0\0\0\0\4dump"))
+    said = CliRunner().invoke(shoal, ["-H", "unix:///none", "service", "exec", "db", "pg_dump"])
+    assert (said.stdout, said.exit_code) == ("dump", code)

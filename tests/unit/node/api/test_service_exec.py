@@ -148,6 +148,7 @@ async def test_service_exec_works_through_the_leader_and_through_followers(
         assert await reader.read() == b""
         found = await (await client.get(f"{leader}/shoal/exec/{id}/json")).json()
         assert (found["ExitCode"], found["Running"], found["Error"]) == (5, False, "")
+        assert found["OutputBytes"] == len(b"hello ABC")
         writer.close()
 
 
