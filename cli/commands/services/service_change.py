@@ -76,7 +76,8 @@ def create(ctx: click.Context, /, **_: Any) -> None:
     if not flags.get("no_resolve_image"):
         pin(client, spec["TaskTemplate"])
     if output := ctx.params["dry_run"]:
-        show_plan(client.post("/services/create", spec, dryRun=True), output)
+        plan = client.post("/services/create", spec, headers=_login(spec, flags), dryRun=True)
+        show_plan(plan, output)
         return
     answer = client.post("/services/create", spec, headers=_login(spec, flags))
     fmt.show_warnings(answer)

@@ -62,7 +62,7 @@ class ServiceRoutes:
         log_options.check(spec)
         api = leading_manager(self._daemon).api
         if params.strict_flag(request, "dryRun"):
-            _, write = await api.services.creation(spec)
+            _, write = await api.services.creation(spec, auth)
             return json_response(await api.planner.plan(write))
         created = await api.services.create(spec, auth)
         warnings = await api.services.calculated_warnings(created) or None
@@ -110,7 +110,7 @@ class ServiceRoutes:
         asked = request.match_info["id"], params.version(request), spec, rollback
         back_to = params.number(request, "rollbackTo")
         if params.strict_flag(request, "dryRun"):
-            write = await api.services.change(*asked, back_to)
+            write = await api.services.change(*asked, back_to, auth, auth_from)
             return json_response(await api.planner.plan(write))
         changed = await api.services.update(*asked, back_to, auth, auth_from)
         return json_response({"Warnings": await api.services.calculated_warnings(changed) or None})

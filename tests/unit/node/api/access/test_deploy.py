@@ -250,6 +250,13 @@ async def test_an_image_that_another_stack_has_pulled_needs_its_registry(api, mo
     for headers in ({}, login("wrong")):
         status, text = await api.deploy(service(**private), headers=headers)
         assert (status, "pull access denied" in text) == (403, True)
+    version = (await api.admin("GET", "/services/shop_web"))["Version"]["Index"]
+    for path, spec in (
+        ("/services/create?dryRun=1", service(**private)),
+        (f"/services/shop_web/update?dryRun=1&version={version}", service("shop_web", **private)),
+    ):
+        assert (await api.call("deploy", "POST", path, spec, headers=login("wrong")))[0] == 403
+        assert (await api.call("deploy", "POST", path, spec, headers=login("right")))[0] == 200
     assert (await api.deploy(service(**private), headers=login("right")))[0] == 201
 
 
