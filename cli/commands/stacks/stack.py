@@ -24,7 +24,7 @@ from cli.commands.stacks.stack_deployments import (
     waiting_options,
 )
 from cli.daemon.client import Client
-from cli.daemon.errors import CliError
+from cli.daemon.errors import ApiError, CliError
 from cli.flags import types
 from cli.flags.option_groups import combined
 from cli.flags.resolve_image import pin_all, resolve_option
@@ -285,11 +285,13 @@ def plan(
         stack_builds.plan_all(client, spec, builds)
     pulled = [each for each in spec["Services"] if each["Name"] not in builds]
     pin_all(client, pulled, spec["Name"], resolve_image)
-    path = f"/shoal/stacks/{spec['Name']}"
-    if _stored_deployments(client, spec["Name"]) is None:
-        found = client.post(path, spec, dryRun=True)
-    else:
-        found = client.post(f"{path}/deployments", {"Stack": spec}, dryRun=True)
+    try:
+        found = _planned(client, spec)
+    except ApiError as error:
+        # A role may have to prove that it can pull an image. A dry run stores no login.
+        if error.status != 403 or "--with-registry-auth" not in str(error):
+            raise
+        found = _planned(client, spec | {"Credentials": _logins(pulled)})
     if as_json:
         click.echo(json.dumps(found))
         return
@@ -478,6 +480,13 @@ def _working_directory() -> Path:
         if named.is_absolute() and named.samefile("."):
             return named
     return Path.cwd()
+
+
+def _planned(client: Client, spec: dict[str, Any]) -> Any:
+    path = f"/shoal/stacks/{spec['Name']}"
+    if _stored_deployments(client, spec["Name"]) is None:
+        return client.post(path, spec, dryRun=True)
+    return client.post(f"{path}/deployments", {"Stack": spec}, dryRun=True)
 
 
 def _logins(services: list[dict[str, Any]]) -> dict[str, dict[str, str]]:

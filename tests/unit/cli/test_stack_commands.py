@@ -2,6 +2,7 @@
 
 import json
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -11,6 +12,7 @@ from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError
 from cli.main import shoal
 from cli.output.progress.stack_progress import DeployTimeout, wait_deployed
+from common.model.access import UnprovenImages
 
 PARTS = [
     {"Kind": "service", "Action": "update", "Name": "s_web", "ID": "w", "Changed": ["Image"]},
@@ -154,3 +156,15 @@ def test_a_stack_without_services_has_no_tasks(monkeypatch: pytest.MonkeyPatch) 
     cluster = Cluster([])
     assert invoke(cluster, monkeypatch, "ps", "-q", "s").exit_code == 0
     assert "/tasks" not in [path for _, path, _, _ in cluster.sent]
+
+
+def test_plan_sends_the_login_that_a_role_needs(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Strict(Cluster):
+        def call(self, method: str, path: str, **given: Any) -> Any:
+            if method == "POST" and not given["body"].get("Credentials"):
+                raise ApiError(403, str(UnprovenImages(caller, [claim])))
+            return super().call(method, path, **given)
+
+    caller, claim = SimpleNamespace(name="ci"), SimpleNamespace(image="web")
+    monkeypatch.setattr("cli.daemon.credentials.kept_login", lambda _: {"username": "u"})
+    assert invoke(Strict([]), monkeypatch, "plan").exit_code == 0
