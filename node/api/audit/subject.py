@@ -98,15 +98,24 @@ def details(request: web.Request, kind: str, body: dict[str, Any], name: str) ->
     found: dict[str, object]
     found = {key.capitalize(): ", ".join(request.query.getall(key, ())) for key in keys}
     found |= {key: body.get(key.lower(), "") for key in _FIELDS}
-    if isinstance(command := body.get("cmd"), list) and command:
-        # Arguments often have passwords.
-        program = re.split(r"[\s=]", str(command[0]), maxsplit=1)[0]
-        found["Command"] = program + (" …" if command != [program] else "")
+    found["Command"] = _program(body)
     return [
         f"{'Tag' if key == 'T' else key}: {'true' if value is True else value}"
         for key, value in found.items()
         if value and value != name and isinstance(value, str | bool)
     ]
+
+
+def _program(body: dict[str, Any]) -> str:
+    """Return the command in `body` without its arguments, which often have passwords."""
+    parts = (body.get("entrypoint"), body.get("cmd"))
+    words = [w for part in parts for w in (part if isinstance(part, list) else [part]) if w]
+    if not words:
+        return ""
+    program = re.split(r"[\s=]", str(words[0]), maxsplit=1)[0]
+    if program.startswith("-") or re.search("[:@]", program):  # for the image's entrypoint
+        return "…"
+    return program + (" …" if words != [program] else "")
 
 
 def _fields(text: object) -> dict[str, Any]:

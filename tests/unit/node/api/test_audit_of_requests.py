@@ -153,3 +153,18 @@ async def test_planted_secrets_stay_out_and_dry_runs_leave_nothing(
     assert records[5].changes == ("Image: web", "Command: sh …")
     assert listed == [json.loads(to_json(records[1]))]
     assert not re.search("|".join(map(re.escape, (PLANTED, data, key[-20:]))), str(records))
+
+
+async def test_arguments_of_an_entrypoint_stay_out(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with serving(tmp_path, monkeypatch) as node:
+        for process, shown in (
+            ({"Entrypoint": ["login"], "Cmd": [PLANTED]}, "login …"),
+            ({"Entrypoint": "login", "Cmd": [PLANTED]}, "login …"),
+            ({"Entrypoint": [""], "Cmd": ["/bin/sh"]}, "/bin/sh"),
+            ({"Cmd": [f"postgres://app:{PLANTED}@db"]}, "…"),
+            ({"Cmd": [f"-p{PLANTED}"]}, "…"),
+        ):
+            await node.ask("POST", "/containers/create", {"Image": "web"} | process)
+            assert node.sent[-1].changes == ("Image: web", f"Command: {shown}")
