@@ -75,7 +75,9 @@ class _Request:
         self._time = daemon.clock.now()
         self._member = daemon.swarm.member
         self._holder = holder_of_certificate(request)
-        self._subject = subject.look_up(daemon, act.kind, subject.named_in(request))
+        self._subject = subject.look_up(
+            daemon, act.kind, subject.named_in(request), by_prefix="id" in request.match_info
+        )
 
     async def refused(self, error: ShoalError, trail: Trail) -> None:
         record = replace(await self._record(None), refused=True, error=clipped(str(error)))

@@ -37,7 +37,7 @@ def named_in(request: web.Request) -> str:
     return in_path or query.get("container") or query.get("fromImage") or query.get("name", "")
 
 
-def look_up(daemon: Backend, kind: str, ref: str) -> Subject:
+def look_up(daemon: Backend, kind: str, ref: str, *, by_prefix: bool = False) -> Subject:
     """Return the object that a client calls `ref`. If there is none, only the name is set."""
     if kind == "stack":
         return Subject(ref, stack=ref)
@@ -53,6 +53,9 @@ def look_up(daemon: Backend, kind: str, ref: str) -> Subject:
         if (stored := BY_NAME.get(kind)) is not None:
             view = daemon.manager.store.view()
             named = view.find(stored.type, name=ref) if "name" in stored.indexes else []
+            if by_prefix and not named and view.get(stored.type, ref) is None:
+                begun = [one for one in view.all(stored.type) if one.id.startswith(ref)]
+                named = begun if len(begun) == 1 else []
             if (object := view.get(stored.type, ref) or next(iter(named), None)) is not None:
                 return Subject(name_of(object), object.id, stack_of(view, object))
             if kind == "volume" and (record := view.get(VolumeRecord, ref)) is not None:

@@ -125,3 +125,9 @@ async def test_a_revoked_certificate_is_recorded_with_its_name(api, sent, tmp_pa
 async def test_requests_that_name_no_stack_are_recorded_with_it(api, sent, path):
     assert (await api.call("view", "POST", path, {"Cmd": ["sh"]}))[0] == 403
     assert [one.stack for one in sent] == ["shop"]
+
+
+async def test_a_request_with_a_short_id_is_recorded_for_its_object(api, sent):
+    id = (await api.admin("GET", "/services/shop_web"))["ID"]
+    await api.call("view", "POST", f"/services/{id[:12]}/exec", {"Cmd": ["sh"]})
+    assert [(one.name, one.id, one.stack) for one in sent] == [("shop_web", id, "shop")]
