@@ -59,7 +59,7 @@ class ServiceRoutes:
     async def create(self, request: web.Request) -> web.StreamResponse:
         auth = params.registry_auth(request)
         spec = await params.read(request, ServiceSpec)
-        log_options.check(spec)
+        log_options.check(spec, self._daemon.config)
         api = leading_manager(self._daemon).api
         if params.strict_flag(request, "dryRun"):
             _, write = await api.services.creation(spec, auth)
@@ -105,7 +105,7 @@ class ServiceRoutes:
             rollback = ""
         spec = await params.read(request, ServiceSpec)
         if not rollback:  # a rollback uses the earlier spec, not the one in the request
-            log_options.check(spec)
+            log_options.check(spec, self._daemon.config)
         api = leading_manager(self._daemon).api
         asked = request.match_info["id"], params.version(request), spec, rollback
         back_to = params.number(request, "rollbackTo")

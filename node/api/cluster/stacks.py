@@ -58,7 +58,7 @@ class StackRoutes:
         `dryRun`, only return the changes.
         """
         spec = await params.read(request, StackSpec)
-        _check(request, spec)
+        _check(self._daemon, request, spec)
         api, prune = leading_manager(self._daemon).api, params.flag(request, "prune", default=True)
         prepared = await api.stacks.calculated(spec, api.stacks.prepared)
         if not params.strict_flag(request, "dryRun"):
@@ -107,7 +107,7 @@ class StackRoutes:
     async def start(self, request: web.Request) -> web.StreamResponse:
         """Start a deployment, which the leader takes to its end. With `dryRun`, only plan it."""
         asked = await params.read(request, DeploymentRequest)
-        _check(request, asked.stack)
+        _check(self._daemon, request, asked.stack)
         api = leading_manager(self._daemon).api
         spec = await api.stacks.calculated(asked.stack, api.deployments.prepared)
         if not params.strict_flag(request, "dryRun"):
@@ -129,7 +129,7 @@ class StackRoutes:
         return json_response({"Parts": removed})
 
 
-def _check(request: web.Request, spec: StackSpec) -> None:
+def _check(daemon: Backend, request: web.Request, spec: StackSpec) -> None:
     name = request.match_info["name"]
     if (caller := restricted_caller()) and not caller.has_stack(name):
         raise Forbidden(f"{caller.limit}, not {name[:80]}")
@@ -138,4 +138,4 @@ def _check(request: web.Request, spec: StackSpec) -> None:
             f"Name = {spec.name!r} in the body does not match the stack {name} in the path"
         )
     for service in spec.services:
-        log_options.check(service)
+        log_options.check(service, daemon.config)

@@ -12,6 +12,7 @@ from aiohttp import web as web_api
 from aiohttp.test_utils import make_mocked_request
 from msgspec.structs import replace
 
+from common.config import DaemonConfig
 from common.errors import Conflict, Invalid, NotFound, NotSupported
 from common.model import extension_labels
 from common.model.image import RegistryAuth
@@ -55,7 +56,7 @@ async def test_a_deployment_returns_the_warnings_of_its_services(world: World) -
     first = UpdateConfig(order="start-first")
     crowded = build.service("s_web", ports=[port], update=first).spec
     images = Mock(get=Mock(side_effect=NotFound("no such image")))
-    routes = StackRoutes(SimpleNamespace(manager=world, images=images))  # type: ignore[arg-type]
+    routes = StackRoutes(SimpleNamespace(config=DaemonConfig(), manager=world, images=images))  # type: ignore[arg-type]
     for services, count in (((crowded,), 1), ((), 0)):
         request = make_mocked_request(
             "POST",

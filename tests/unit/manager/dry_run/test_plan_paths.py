@@ -13,6 +13,7 @@ from click.testing import CliRunner
 from cli import main as entry
 from cli.daemon.client import Client
 from cli.output.views.plan import show_plan
+from common.config import DaemonConfig
 from common.ids import Ids
 from common.model.base import to_builtins
 from manager.api.nodes import Nodes
@@ -47,7 +48,7 @@ async def test_dry_runs_by_http_return_a_plan_and_change_nothing() -> None:
         nodes=Nodes(store, clock, list),
         planner=Planner(store, clock),
     )
-    daemon: Any = SimpleNamespace(manager=SimpleNamespace(api=api))
+    daemon: Any = SimpleNamespace(config=DaemonConfig(), manager=SimpleNamespace(api=api))
     await store.update(lambda tx: tx.put(build.node("n1")))
 
     async def answer(handler: Any, path: str, id: str, body: object) -> Any:

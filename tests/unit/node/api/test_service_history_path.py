@@ -13,6 +13,7 @@ from click.testing import CliRunner
 
 from cli import main as entry
 from cli.daemon.client import Client
+from common.config import DaemonConfig
 from common.errors import Invalid
 from common.ids import Ids
 from common.spec_diff import changed
@@ -31,7 +32,7 @@ async def services() -> AsyncIterator[Services]:
 
 def routes(services: Services) -> ServiceRoutes:
     manager = SimpleNamespace(api=SimpleNamespace(services=services), store=services._store)
-    return ServiceRoutes(SimpleNamespace(manager=manager))  # type: ignore[arg-type]
+    return ServiceRoutes(SimpleNamespace(config=DaemonConfig(), manager=manager))  # type: ignore[arg-type]
 
 
 async def answer(handler: Any, query: str = "", body: object = None) -> Any:

@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from common.config import DaemonConfig
 from common.errors import Invalid, NotSupported
 from common.model.service import ServiceSpec
 from common.model.task import LogDriver
@@ -38,12 +39,17 @@ def test_invalid_log_options_of_services_are_refused(
     spec: ServiceSpec, error: type[Exception], words: str
 ) -> None:
     with pytest.raises(error, match=words):
-        check(spec)
+        check(spec, DaemonConfig())
 
 
 @pytest.mark.parametrize(
     "spec", [spec_with_log_driver("json-file", max_size="10m"), spec_with_log_driver("", odd="1")]
 )
 def test_valid_log_options_of_services_are_accepted(spec: ServiceSpec) -> None:
-    check(spec)
-    check(build.service("plain").spec)
+    check(spec, DaemonConfig())
+    check(build.service("plain").spec, DaemonConfig())
+
+
+def test_the_settings_of_the_daemon_complete_the_log_options() -> None:
+    config = DaemonConfig(log_driver="gelf", log_opts={"gelf-address": "udp://127.0.0.1:12201"})
+    check(spec_with_log_driver("gelf", tag="web"), config)
