@@ -84,8 +84,8 @@ class Provisioner:
                 del self._working[id]
                 return
             # If the user has changed the volume, try all steps again at once
-            if volume.spec != asked:
-                asked, tries = volume.spec, {}
+            if (volume.spec, volume.pending_delete) != asked:
+                asked, tries = (volume.spec, volume.pending_delete), {}
             tries = {step: tries.get(step) or _first_try(loop.time()) for step in wanted}
             wanted.sort(key=lambda each: tries[each].at)
             if tries[wanted[0]].at > loop.time():

@@ -280,3 +280,13 @@ async def test_a_new_leader_continues_to_publish_a_volume() -> None:
         await asyncio.sleep(60)
     async with leading(store, plugin) as world:
         await world.until(lambda: world.states() == {"n1": PUBLISHED})
+
+
+async def test_a_removal_ends_the_backoff(world: World) -> None:
+    world.plugin.broken["create data"] = PluginFailed("no such share")
+    await world.put(build.volume(made=False))
+    await asyncio.sleep(RETRY_MAX_S)
+    world.plugin.broken.clear()
+    await world.put(replace(world.volume(), pending_delete=True))
+    await asyncio.sleep(1)
+    assert world.volume() is None
