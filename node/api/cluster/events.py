@@ -136,10 +136,9 @@ async def visible_events(
             if manager.store.view().get(kind, id) is not None:
                 seen.add(id)
                 yield event
-            elif id in seen:
+            elif id in seen and event["Action"] == "remove":
                 seen.remove(id)
-                if event["Action"] == "remove":
-                    yield event
+                yield event
 
 
 async def relay(manager: "Manager", bus: EventBus) -> None:

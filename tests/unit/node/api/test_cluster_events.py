@@ -1,6 +1,7 @@
 """Tests Docker's events for changes of the cluster."""
 
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -13,9 +14,10 @@ from common.model.secret import Config, ConfigSpec, Secret, SecretSpec
 from common.model.service import UpdateStatus
 from manager.store.change import Action, Event
 from node.api.app import make_app
-from node.api.cluster.events import describe
+from node.api.cluster.events import describe, visible_events
 from tests.support import build
 from tests.support.api_daemon import api_daemon
+from tests.support.memory_proposer import memory_store
 from worker.engine.events import passes
 
 
@@ -161,3 +163,16 @@ async def test_events_since_0_include_all_known_events(
         daemon.engine.events.publish("volume", "create", "data")
         async with client.get("/events", params={"since": "0"}) as answer:
             assert b'"volume"' in await answer.content.readline()
+
+
+async def test_a_role_sees_a_removal_that_follows_an_update_at_once() -> None:
+    store, web = memory_store(), build.service("web")
+    await store.update(lambda tx: tx.put(web))
+
+    async def events():
+        await store.update(lambda tx: tx.delete(type(web), web.id))
+        yield make_event("update", web, web)
+        yield make_event("remove", web, web)
+
+    shown = visible_events(SimpleNamespace(store=store), events())
+    assert [event["Action"] async for event in shown] == ["remove"]
