@@ -16,7 +16,13 @@ from node.api.server.route import Handler, Route
 
 CALLER: web.RequestKey[Caller] = web.RequestKey("caller", Caller)
 # These routes start a manager, whose loops must not inherit the caller.
-_START_A_MANAGER = {"/swarm/init", "/swarm/join", "/swarm/unlock", "/shoal/swarm/restore"}
+_START_A_MANAGER = {
+    "/swarm/init",
+    "/swarm/join",
+    "/swarm/unlock",
+    "/shoal/swarm/restore",
+    "/shoal/swarm/recover",
+}
 
 
 def identified(daemon: Backend, route: Route, handler: Handler, *, forwarded: bool) -> Handler:

@@ -17,6 +17,7 @@ from aiohttp import web
 from common.errors import Forbidden, Hidden, NotFound
 from common.model.audit import AuditPage, AuditRecord
 from common.model.base import to_json
+from common.model.caller import current_caller
 from common.model.extension_labels import STACK
 from manager.audit.search import Query, search
 from manager.store.tables import KINDS
@@ -168,3 +169,15 @@ async def test_arguments_of_an_entrypoint_stay_out(
         ):
             await node.ask("POST", "/containers/create", {"Image": "web"} | process)
             assert node.sent[-1].changes == ("Image: web", f"Command: {shown}")
+
+
+async def test_a_restored_manager_inherits_no_caller(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def handler(request: web.Request) -> web.StreamResponse:
+        return web.json_response(current_caller() is None)
+
+    monkeypatch.setattr(api_app, "gate", lambda *_, **__: handler)
+    async with serving(tmp_path, monkeypatch) as node:
+        assert await node.ask("POST", "/shoal/swarm/restore")
+        assert await node.ask("POST", "/shoal/swarm/recover")
