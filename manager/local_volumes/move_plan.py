@@ -30,7 +30,12 @@ from manager.volume_rules import changes, earlier_homes, homes, records, sharing
 from manager.volume_rules.nodes import name_of
 from manager.volume_rules.sharing import Sharing
 
-_UNFINISHED = ("updating", "paused", "rollback_started", "rollback_paused")
+# A paused rollback is no obstacle: it has no way back, and may be failing because of the files.
+_UNFINISHED = {
+    "updating": "is under way; let it finish, or run: shoal service rollback {}",
+    "paused": "is paused; correct its spec, or run: shoal service rollback {}",
+    "rollback_started": "is being rolled back; let it finish, or run: shoal service scale {}=0",
+}
 
 
 class Load(msgspec.Struct, frozen=True):
@@ -185,10 +190,7 @@ def check_services(view: View, services: Iterable[Service], volume: str, source:
             )
         # An update whose task waits for its home can only finish after the move.
         if state in _UNFINISHED and nodes:
-            raise Conflict(
-                f"the update of service {own} is {state.replace('_', ' ')}; let it finish, or run: "
-                f"shoal service rollback {own}"
-            )
+            raise Conflict(f"the update of service {own} {_UNFINISHED[state].format(own)}")
         if nodes - {source.id}:
             raise Conflict(
                 f"service {own} also has tasks on other nodes, each node with its own volume "

@@ -10,7 +10,8 @@ import pytest
 from common.errors import ShoalError
 from common.ids import Ids
 from common.model.node import Availability, Node, NodeState
-from common.model.service import Service
+from common.model.service import Service, UpdateConfig
+from common.model.task import TaskState
 from common.protocol.local_volumes import SWAP, LocalVolume
 from manager.local_volumes.returns import Returns
 from manager.specs.task_dirty import constraints
@@ -196,3 +197,19 @@ def test_copies_with_equal_numbers_belong_together_only_if_none_was_removed() ->
     assert choose(*names, "wal.before-restore-2") == "wal.before-restore"
     with pytest.raises(ShoalError, match=r"wal\.before-restore  \(last changed 1970-01-02 00:00"):
         choose(*names)
+
+
+@pytest.mark.parametrize("to", ["n1", "n2"])
+async def test_files_on_which_an_update_and_its_rollback_fail_can_be_restored(
+    disks: Disks, to: str
+) -> None:
+    back = UpdateConfig(failure_action="rollback")
+    db = await with_backups(disks, update=back, constraints=["node.hostname==n1"])
+    disks.world.agents.fails = dict.fromkeys(("db:1", "db:bad"), TaskState.FAILED)
+    await disks.update(db, image="db:bad")
+    await disks.world.state(db, "rollback_paused")
+    prepared = await disks.restores.prepare("db", "1", to)
+    disks.world.agents.fails.clear()
+    await said_by(disks.restores.carry_out(prepared))
+    await disks.world.all_running(db, 1, "db:1")
+    assert disks.where(db) == [to]
