@@ -14,7 +14,7 @@ from common.model.volume import ClusterVolume
 from common.protocol.local_volumes import LocalVolume
 from manager.dry_run.planner import Planner
 from manager.local_volumes import move_plan, stored_changes
-from manager.local_volumes.changes import Change
+from manager.local_volumes.changes import Change, Move
 from manager.specs.local_volumes import NamedVolume, Scope, paths_of, volume_mounts, volumes_of
 from manager.store.view import Tx, View
 from manager.volume_rules import homes, records, users
@@ -48,6 +48,13 @@ async def check_place(
             if step.action == "wait" and step.reason.startswith("no suitable node"):
                 reason = step.reason.rpartition(f"; {name_of(new)} has its")[0] or step.reason
                 raise Conflict(f"service {step.service} cannot run on {name_of(new)}: {reason}")
+            # A restore goes ahead, because the dependency may be the next one to be restored.
+            is_stopped = step.action == "wait" and step.from_node and isinstance(change, Move)
+            if is_stopped and step.reason.startswith("waits for service"):
+                raise Conflict(
+                    f"service {step.service} would not start again: a new task {step.reason}. "
+                    f"Correct that first, or stop it: shoal service scale {step.service}=0"
+                )
             if step.leaves_volumes and step.to_node != name_of(new):
                 raise Conflict(
                     f"service {step.service} cannot run on {name_of(new)}: the node lacks "

@@ -702,3 +702,18 @@ async def test_a_move_says_what_keeps_a_job_from_following(disks: Disks) -> None
     await disks.update(job, constraints=[])
     assert not disks.why(job)
     assert not disks.stale
+
+
+@pytest.mark.parametrize("condition", ["started", "healthy"])
+async def test_a_move_is_refused_if_a_dependency_would_keep_the_service_stopped(
+    disks: Disks, condition: str
+) -> None:
+    cache = await disks.create("cache", "own")
+    db = await disks.create(labels={DEPENDS_ON: f"cache:{condition}"})
+    app = await disks.create("app", labels={DEPENDS_ON: f"db:{condition}"})
+    home = other(*disks.where(db))
+    await disks.move("data", home)
+    await disks.remove(cache)
+    with pytest.raises(Conflict, match="would not start again"):
+        await disks.move("data", other(home))
+    assert disks.where(db) == disks.where(app) == [home]
