@@ -17,6 +17,7 @@ from common.model.node import Availability, Node, NodeDescription, NodeState
 from common.model.service import (
     Service,
     ServiceSpec,
+    VolumeMove,
 )
 from common.model.task import Placement, Task
 from common.model.volume import CopyState
@@ -27,7 +28,7 @@ from manager.specs.local_volumes import NamedVolume, Scope, slot_with
 from manager.specs.task_dirty import constraints
 from manager.store.view import Tx, View
 from manager.volume_rules import changes, earlier_homes, homes, records, sharing, users
-from manager.volume_rules.nodes import name_of
+from manager.volume_rules.nodes import name_of, removal_of
 from manager.volume_rules.sharing import Sharing
 
 # A paused rollback is no obstacle: it has no way back, and may be failing because of the files.
@@ -185,8 +186,8 @@ def check_services(view: View, services: Iterable[Service], volume: str, source:
         if service.volume_move is not None:
             busy = service.volume_move.volumes[0]
             raise Conflict(
-                f"volume {busy} of service {own} is being moved or restored; wait until that is "
-                f"done: shoal volume wait {busy}"
+                f"volume {busy} of service {own} is being moved or restored; "
+                f"{how_to_finish(view, service.volume_move)}"
             )
         # An update whose task waits for its home can only finish after the move.
         if state in _UNFINISHED and nodes:
@@ -204,6 +205,17 @@ def check_services(view: View, services: Iterable[Service], volume: str, source:
             raise Conflict(
                 f"job {job.spec.name} runs with volume {volume} on {name}; wait until it ends"
             )
+
+
+def how_to_finish(view: View, move: VolumeMove) -> str:
+    """Return the remedy for a command that is refused until `move` has ended."""
+    node = view.get(Node, move.destination if move.holds_tasks else move.source)
+    if node is None or node.status.state is not NodeState.DOWN:
+        return f"wait until that is done: shoal volume wait {move.volumes[0]}"
+    return (
+        f"that waits for {name_of(node)}, which is down. Start it; or, if it is gone for good: "
+        f"{removal_of(node)}"
+    )
 
 
 def check_name(services: Iterable[Service], volume: str, source: Node) -> None:

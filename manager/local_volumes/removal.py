@@ -6,7 +6,7 @@ from functools import partial
 from common.errors import Conflict, NotFound, ShoalError, describe
 from common.model.access import Caller
 from common.model.base import Model
-from common.model.node import Node, Role
+from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task
 from common.model.volume import CopyState, VolumeRecord
@@ -20,6 +20,7 @@ from manager.local_volumes.node_volumes import Asks
 from manager.specs.node_release import VOLUME_RECORDS, check_managers, check_release
 from manager.store.store import Store, Tx, View
 from manager.volume_rules import changes, records, users
+from manager.volume_rules.nodes import removal_of
 
 REPORT_S = 10.0  # how long the record may take to follow a removal
 
@@ -115,7 +116,7 @@ def _check_node(view: View, copy: ShownCopy) -> None:
     if copy.node_state != "ready":
         raise Conflict(
             f"volume {copy.name} is on {copy.node}, which is {_away(copy)}, so nothing was "
-            f"removed. Start {copy.node}; or, if it is gone for good: {_riddance(node)}"
+            f"removed. Start {copy.node}; or, if it is gone for good: {removal_of(node)}"
         )
     check_release(node, VOLUME_RECORDS)
     for task in view.find(Task, node_id=node.id):
@@ -125,11 +126,6 @@ def _check_node(view: View, copy: ShownCopy) -> None:
                 f"a task still has volume {copy.name} on {copy.node}, so nothing was "
                 "removed; try again when it has ended"
             )
-
-
-def _riddance(node: Node) -> str:
-    is_manager = Role.MANAGER in (node.role, node.spec.role)
-    return f"shoal node demote {node.id}; then: " * is_manager + f"shoal node rm {node.id}"
 
 
 def _away(copy: ShownCopy) -> str:

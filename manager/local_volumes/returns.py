@@ -135,8 +135,7 @@ def _check_idle(view: View, volume: str, new: Node) -> None:
         move = service.volume_move
         if move is not None and (move.holds_tasks or move.source == new.id):
             raise Conflict(
-                f"volume {volume} is being moved or restored; wait until that is done: shoal "
-                f"volume wait {volume}"
+                f"volume {volume} is being moved or restored; {move_plan.how_to_finish(view, move)}"
             )
 
 

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterable
 
-from common.model.node import Availability, Node, NodeState
+from common.model.node import Availability, Node, NodeState, Role
 from common.model.task import Task, TaskSpec, TaskState
 from common.model.volume import VolumeCopy
 from manager.specs import constraint
@@ -33,6 +33,12 @@ def to_type(view: View, node_id: str) -> str:
     name = name_of(node) if node is not None else ""
     is_plain = re.fullmatch(r"\w[\w.-]*", name)  # neither a flag, nor anything for a shell
     return name if is_plain and len(view.find(Node, name=name.lower())) == 1 else node_id
+
+
+def removal_of(node: Node) -> str:
+    """Return the commands that remove a node which is down."""
+    is_manager = Role.MANAGER in (node.role, node.spec.role)
+    return f"shoal node demote {node.id}; then: " * is_manager + f"shoal node rm {node.id}"
 
 
 def successor(view: View, node_id: str, hostname: str) -> Node | None:

@@ -12,7 +12,7 @@ from common.ids import Ids
 from common.model.node import Availability, Node, NodeState
 from common.model.service import Service, UpdateConfig
 from common.model.task import TaskState
-from common.protocol.local_volumes import SWAP, LocalVolume
+from common.protocol.local_volumes import PLACE, SET_ASIDE, SWAP, LocalVolume
 from manager.local_volumes.returns import Returns
 from manager.specs.task_dirty import constraints
 from manager.volume_rules.old_copies import OldCopies
@@ -213,3 +213,29 @@ async def test_files_on_which_an_update_and_its_rollback_fail_can_be_restored(
     await said_by(disks.restores.carry_out(prepared))
     await disks.world.all_running(db, 1, "db:1")
     assert disks.where(db) == [to]
+
+
+@pytest.mark.parametrize("step", [PLACE, SET_ASIDE])
+async def test_a_refusal_names_the_lost_node_for_which_a_move_waits(
+    disks: Disks, step: str
+) -> None:
+    db = await with_backups(disks)
+    [old] = disks.where(db)
+    lost, left = (other(old), old) if step == PLACE else (old, other(old))
+    disks.refuses = lambda request: request.action == step
+    async with contextlib.aclosing(
+        await disks.moves.move("data", other(old), background=True)
+    ) as steps:
+        await anext(steps)
+    await disks.rest()
+    await disks.node(lost, state=NodeState.DOWN)
+
+    async def go_on() -> None:
+        await (set_home(disks, "data", old) if step == PLACE else disks.restore())
+
+    with pytest.raises(ShoalError, match=f"shoal node rm {lost}"):
+        await go_on()
+    await disks.world.store.update(lambda tx: tx.delete(Node, lost))
+    await disks.moves.runner.wait_until(lambda view: not view.has(Service, moved_volume="data"))
+    await go_on()
+    assert disks.where(db) == [left]
