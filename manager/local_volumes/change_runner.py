@@ -24,6 +24,7 @@ from common.model.volume_outcome import VolumeOutcome
 from manager.local_volumes import changes, move_plan, outcomes, own_jobs, stored_changes
 from manager.local_volumes.change_log import ChangeLog, replay
 from manager.local_volumes.changes import COPYING, PLACING, SETTING_ASIDE, Change
+from manager.local_volumes.closing_notes import about_failed
 from manager.local_volumes.completion import Completion, Stranded, completion_of
 from manager.local_volumes.move_checks import directory_notes, job_notes
 from manager.local_volumes.node_disks import NodeDisks
@@ -280,14 +281,16 @@ class ChangeRunner:
         return None
 
     async def _finish(self, run: _Run, notes: tuple[str, ...], error: str = "") -> None:
-        def write(tx: Tx) -> None:
+        def write(tx: Tx) -> tuple[str, ...]:
             run.completion.finish(tx, self._clock.now())
-            outcomes.record(tx, _outcome(run, notes, error))
+            lines = (*notes, *about_failed(tx, run.prepared.users, self._clock.now()))
+            outcomes.record(tx, _outcome(run, lines, error))
+            return lines
 
-        await self._store.update(write)
+        lines = await self._store.update(write)
         if error:
             log.error("the %s has failed: %s", run.prepared.title, error)
-        for note in notes:
+        for note in lines:
             run.log.add(Progress(step=note))
         run.log.add(Progress(error=error, is_done=not error))
 

@@ -1,9 +1,16 @@
 """Tells the user how to go back to the files from before a change, and how to remove them."""
 
+import datetime as dt
 import shlex
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
 
 from common.model.node import Node
+from common.model.service import Service
+from common.model.task import Task, TaskState
+from manager.orchestrator.reconcile_state import ServiceContext, TaskPlan
+from manager.orchestrator.restart import has_given_up
+from manager.specs.task_dirty import is_dirty
 from manager.store.view import View
 from manager.volume_rules.nodes import name_of
 
@@ -23,6 +30,25 @@ def about_copies(view: View, node: Node, first: str, copies: Mapping[str, str]) 
         f"these stay on {name_of(node)}; when you do not need them any more: "
         f"{removal(view, node, copies.values())}",
     ]
+
+
+def about_failed(view: View, services: Iterable[Service], now: dt.datetime) -> Iterator[str]:
+    """Yield a note for each service that stays stopped because of its restart policy.
+
+    It is not started, because it may be a migration that must not run on the restored files.
+    """
+    for service in filter(None, (view.get(Service, one.id) for one in services)):
+        context = ServiceContext(service, partial(view.get, Node), now=now, new_id=str)
+        slots = TaskPlan(view.find(Task, service_id=service.id)).slots().values()
+        if any(
+            task.status.state is not TaskState.COMPLETE
+            and not is_dirty(service, task, context.node(task.node_id))
+            for task in (slot.latest for slot in slots if has_given_up(context, slot))
+        ):
+            yield (
+                f"service {service.spec.name} had failed, and its restart policy allows no new "
+                f"task; to start it: shoal service update --force {service.spec.name}"
+            )
 
 
 def removal(view: View, node: Node, volumes: Iterable[str]) -> str:

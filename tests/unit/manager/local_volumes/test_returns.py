@@ -6,12 +6,13 @@ import copy
 import random
 
 import pytest
+from msgspec.structs import replace
 
 from common.errors import ShoalError
 from common.ids import Ids
 from common.model.node import Availability, Node, NodeState
 from common.model.service import Service, UpdateConfig
-from common.model.task import TaskState
+from common.model.task import RestartPolicy, TaskState
 from common.protocol.local_volumes import PLACE, SET_ASIDE, SWAP, LocalVolume
 from manager.local_volumes.returns import Returns
 from manager.specs.task_dirty import constraints
@@ -239,3 +240,14 @@ async def test_a_refusal_names_the_lost_node_for_which_a_move_waits(
     await disks.moves.runner.wait_until(lambda view: not view.has(Service, moved_volume="data"))
     await go_on()
     assert disks.where(db) == [left]
+
+
+async def test_a_restore_says_how_to_start_a_service_without_restarts_left(disks: Disks) -> None:
+    db = await with_backups(disks, restart=RestartPolicy(condition="none"))
+    assert "--force" not in (await disks.restore())[-1]
+    task = disks.world.tasks(db.id)[-1]
+    await disks.world.put(replace(task, status=replace(task.status, state=TaskState.FAILED)))
+    await disks.rest()
+    assert (await disks.restore())[-1].endswith("shoal service update --force db")
+    await disks.update(db, task={"force_update": 1})
+    assert disks.where(db)
