@@ -11,6 +11,7 @@ from common.model.service import Service
 from common.model.task import Task, TaskState
 from manager.local_volumes.changes import COPYING, PLACING, Change, Move
 from manager.local_volumes.move_plan import check_constraints, rebind, uses_node
+from manager.specs.local_volumes import volume_mounts
 from manager.store.view import Tx, View
 from manager.volume_rules import changes, records, users
 from manager.volume_rules.move_holder import holder_for
@@ -24,8 +25,8 @@ def state_holder(change: Change) -> Service:
 def hold(tx: Tx, services: Iterable[Service], change: Change) -> None:
     """Stop the tasks of `services` during `change`. New tasks have to wait.
 
-    Raises Conflict if a service was removed, or if the volume or a service already takes part in
-    another move.
+    Raises Conflict if a service was removed or has other volumes by now, or if the volume or a
+    service already takes part in another move.
     """
     for name in change.names:
         others = (service.volume_move for service in tx.find(Service, moved_volume=name))
@@ -37,10 +38,19 @@ def hold(tx: Tx, services: Iterable[Service], change: Change) -> None:
     for service in services:
         is_new = service.id == change.id  # the result of `state_holder`
         found = service if is_new else tx.get(Service, service.id)
-        if found is None or found.volume_move is not None or (found.pending_delete and not is_new):
+        if (
+            found is None
+            or found.volume_move is not None
+            or (found.pending_delete and not is_new)
+            or _sources(found) != _sources(service)
+        ):
             raise Conflict(f"service {service.spec.name} has changed meanwhile; try again")
         tx.put(replace(found, volume_move=change.stored()))
         stop(tx, found, change)
+
+
+def _sources(service: Service) -> set[str]:
+    return {mount.source for mount in volume_mounts(service.spec.task_template)}
 
 
 def stop(tx: Tx, service: Service, change: Change) -> None:

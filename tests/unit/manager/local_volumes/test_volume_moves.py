@@ -717,3 +717,13 @@ async def test_a_move_is_refused_if_a_dependency_would_keep_the_service_stopped(
     with pytest.raises(Conflict, match="would not start again"):
         await disks.move("data", other(home))
     assert disks.where(db) == disks.where(app) == [home]
+
+
+async def test_a_move_does_not_begin_if_its_service_has_got_another_volume(disks: Disks) -> None:
+    db = await disks.create()
+    [home] = disks.where(db)
+    prepared = await disks.moves.prepare("data", other(home))
+    mounts = tuple(Mount(source=name, target=f"/{name}") for name in ("data", "wal"))
+    await disks.update(db, task={"container_spec": ContainerSpec(image="db:1", mounts=mounts)})
+    assert "has changed meanwhile" in (await said_by(disks.moves.carry_out(prepared)))[-1]
+    assert disks.where(db) == [home]
