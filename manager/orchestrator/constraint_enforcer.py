@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from common import generic_resources
 from common.generic_resources import GenericResource
-from common.model.node import Node
+from common.model.node import Availability, Node
 from common.model.service import Service
 from common.model.task import Resources, Task, TaskState
 from manager.control.chunked import by_age, for_each_in_chunks, sorted_by_age
@@ -127,8 +127,8 @@ class ConstraintEnforcer:
                 break
             del self._nodes[node_id]
             node = tx.get(Node, node_id)
-            if node is None or node_is_down(node):
-                continue  # the orchestrator replaces the tasks of a node that is down
+            if node is None or not _is_checked(node):
+                continue
             tasks = tx.find(Task, node_id=node_id)
             looked_at += len(tasks)
             for task in misplaced(node, tasks, lambda id: tx.get(Service, id)):
@@ -162,7 +162,11 @@ def _any(needs: Resources) -> bool:
     return bool(needs.nano_cpus or needs.memory_bytes)
 
 
+def _is_checked(node: Node) -> bool:
+    """A paused node keeps its tasks, as in Swarm. The orchestrator sees to one that is down."""
+    return not node_is_down(node) and node.spec.availability is not Availability.PAUSE
+
+
 def _facts(node: Node) -> tuple[object, ...]:
     """Return the fields of `node` that decide which tasks may run there."""
-    lost = node_is_down(node)
-    return node.spec.labels, node.role, node.description, node.status.addr, lost
+    return node.spec.labels, node.role, node.description, node.status.addr, _is_checked(node)

@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 
 from common import generic_resources
-from common.model.node import Node
+from common.model.node import Availability, Node
 from common.model.service import UpdateStatus
 from common.model.task import ResourceRequirements, Resources, Task, TaskState
 from manager.orchestrator.constraint_enforcer import ConstraintEnforcer, misplaced
@@ -77,4 +77,19 @@ async def test_a_constraint_that_is_added_during_an_update_is_left_to_the_next_u
     await store.update(lambda tx: tx.put(changed))
     await loops.settle()
     assert [one.desired_state for one in store.view().all(Task)] == [TaskState.RUNNING]
+    await store.close()
+
+
+async def test_a_paused_node_keeps_its_tasks_until_it_is_active_again() -> None:
+    store, node = memory_store(), build.node("n1")
+    paused = replace(node, spec=replace(node.spec, availability=Availability.PAUSE))
+    service = build.service(constraints=["node.labels.disk == ssd"])
+    task = build.task(service, node="n1", state=TaskState.RUNNING)
+    await store.update(lambda tx: [tx.put(each) for each in (paused, service, task)])
+    loops = Loops(store, ConstraintEnforcer())
+    await loops.settle()
+    assert [one.desired_state for one in store.view().all(Task)] == [TaskState.RUNNING]
+    await store.update(lambda tx: tx.put(node))
+    await loops.settle()
+    assert [one.desired_state for one in store.view().all(Task)] == [TaskState.SHUTDOWN]
     await store.close()
