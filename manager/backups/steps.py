@@ -303,7 +303,12 @@ class Steps:
 
 def moving(group: Sequence[Target], view: View) -> str:
     """Return the move or restore to which a backup of `group` has to give way, or ""."""
-    held = (one.name for one in group if view.has(Service, moved_volume=one.name))
+    held = (
+        one.name
+        for one in group
+        for service in view.find(Service, moved_volume=one.name)
+        if service.volume_move is not None and service.volume_move.holds_tasks
+    )
     return next((f"the move or restore of volume {name}" for name in held), "")
 
 

@@ -17,6 +17,7 @@ from common.model.mounts import Mount, VolumeOptions
 from common.model.node import NodeState
 from common.model.task import ContainerSpec
 from common.protocol import backups as actions
+from common.protocol.local_volumes import SET_ASIDE
 from manager.access.guard import AccessGuard
 from manager.api import service_warnings
 from manager.backups import coverage, runner
@@ -102,6 +103,16 @@ async def test_a_hanging_backup_gives_way_to_a_restore(disks, nodes):
     assert (disks.on[home]["data"], disks.on[home]["data.before-restore"]) == (saved, newer)
     assert "stopped for the move or restore" in await hanging
     assert nodes.why() == set()
+
+
+async def test_a_moved_volume_is_saved_while_its_old_copy_is_not_renamed(disks, nodes):
+    [home] = disks.where(await disks.create())
+    disks.refuses = lambda request: request.action == SET_ASIDE
+    await disks.move("data", other(home))
+    await disks.node(home, state=NodeState.DOWN)
+    await nodes.enable()
+    assert await nodes.run("db") == ""
+    assert nodes.contents[nodes.of("data")[-1].id] == disks.on[other(home)]["data"]
 
 
 async def test_a_volume_of_a_lost_node_is_an_error_and_can_be_restored_elsewhere(disks, nodes):
