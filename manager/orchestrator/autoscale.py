@@ -113,9 +113,11 @@ def _by_one(
     up, down = total / each, total / each + max(running - len(figures), 0)
     average = total / len(figures)
     why = f"{measure} {_shown(measure, average)} for each replica, target {_shown(measure, each)}"
+    # If few replicas run, and those are at their limits, their total says nothing about the load.
+    has_spare = down < replicas * (1 - TOLERANCE) and up <= running
     return Wanted(
         up=math.ceil(up) if up > replicas * (1 + TOLERANCE) else replicas,
-        down=max(math.ceil(down), 1) if down < replicas * (1 - TOLERANCE) else replicas,
+        down=max(math.ceil(down), 1) if has_spare else replicas,
         why=why,
     )
 

@@ -246,3 +246,14 @@ async def test_replicas_for_a_short_peak_stay_for_the_whole_cooldown(load: Load)
     assert replicas(world, web) == 6
     await asyncio.sleep(40)
     assert replicas(world, web) == 2
+
+
+async def test_an_overloaded_service_keeps_the_replicas_that_do_not_run_yet(load: Load) -> None:
+    world = load.world
+    load.cpus = 2.0  # all that two tasks can use
+    web = await world.create(replicas=2, labels=autoscale_labels(cpu="0.8"))
+    await world.all_running(web, 2)
+    world.agents.full = True
+    await world.update(web, mode=ServiceMode(replicated=ReplicatedService(replicas=10)))
+    await asyncio.sleep(600)
+    assert replicas(world, web) == 10
