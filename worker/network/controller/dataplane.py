@@ -340,6 +340,7 @@ class DataPlane:
         self._entry6.refresh()
         self._follow6()
         self._entry6.publish(self._table)
+        self._widen()
         if member is not None:
             self.vips.sockets.load()
 
@@ -541,6 +542,8 @@ class DataPlane:
             self._narrow()
         self._published.publish(touched.ports_gone, all_ports(self._table, touched.published))
         self._entry6.publish(self._table, touched.ports_gone, touched.published)
+        if touched.published:
+            self._widen()
         if touched.peers or touched.ports_gone or (touched.published and not self._entry6.links):
             self._follow6()
 
@@ -550,6 +553,12 @@ class DataPlane:
         ports = self._table.narrow()
         for family in (self._nat, self._nat6):
             family.narrow(ports)
+
+    def _widen(self) -> None:
+        """Lift the limits of `_narrow` that no service has any more."""
+        ports = self._table.narrow()
+        for family in (self._nat, self._nat6):
+            family.narrow_only(ports)
 
     def _program_peers(self) -> None:
         if self._mesh is None:

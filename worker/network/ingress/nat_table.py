@@ -403,7 +403,14 @@ class NatTable:
         return Refused(count, tuple(str(IPv4Address(key)) for key in sorted(senders)))
 
     def narrow(self, ports: Narrow) -> None:
-        """Set which published ports answer only at some addresses. Call this before `publish`."""
+        """Make these published ports answer only at some addresses. Call this before `publish`.
+
+        Other ports keep their limits, or one that is about to be removed would answer everywhere.
+        """
+        self.narrow_only({**self._narrow, **ports})
+
+    def narrow_only(self, ports: Narrow) -> None:
+        """Like `narrow`, but lift the limits of all other ports. Call this after `publish`."""
         if ports != self._narrow:
             self._narrow = dict(ports)
             self.load()

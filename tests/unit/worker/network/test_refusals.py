@@ -33,6 +33,7 @@ from tests.support.fake_kernel import FakeKernel
 from worker.network import ipv6_forwarding
 from worker.network.controller.controller import NetworkController
 from worker.network.ingress.host_firewall import Firewall
+from worker.network.ingress.nat_table import NatTable
 from worker.network.ipv6_forwarding import enable6
 from worker.network.model import Attachment, HostPort, SandboxSpec
 from worker.network.netlink.connection import NetlinkError
@@ -354,3 +355,26 @@ async def test_no_bridge_stays_if_the_firewall_cannot_be_read(
             with pytest.raises(Unavailable, match="cannot make network net"):
                 await networks.create(NetworkSpec(name="net"), NET)
         assert bridges(kernel, networks) == []
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+async def test_a_limited_port_is_not_opened_to_all_addresses_before_its_removal(
+    tmp_path: Path, kernel: FakeKernel, monkeypatch: pytest.MonkeyPatch, is_damaged: bool
+) -> None:
+    load, open_to_all = NatTable.load, set()
+
+    def watched(table: NatTable, *args: Any, **named: Any) -> None:
+        load(table, *args, **named)
+        open_to_all.update(table.published - table._narrow.keys())
+
+    limited = NetworkChange(puts=(replace(WEB, ports=(replace(PORT, at=("10.0.0.0/8",)),)),))
+    async with running_node(kernel, tmp_path) as networks:
+        await networks.apply(limited)
+        monkeypatch.setattr(NatTable, "load", watched)
+        networks._machine.damaged = is_damaged
+        await networks.apply(NetworkChange(puts=(replace(WEB, ports=()),)))
+        await networks.apply(limited)
+        assert not open_to_all
+        await networks.apply(PUBLISHED)
+        assert open_to_all == {("tcp", 80)}
+        assert await networks.audit() == []
