@@ -113,6 +113,9 @@ class NodeNetworks:
                 yield ip_network(one.subnet, strict=False), f"network {overlay.name}"
         for text in around.networks:
             yield IPv4Network(text), "this machine"
+        for peer in self._table.peers():  # only the default route may lead to them
+            if peer.address:
+                yield ip_network(peer.address), "a node of the cluster"
 
     def check_removable(self, row: dict[str, Any], records: Iterable[SandboxRecord]) -> None:
         """Check that a network can be removed.

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from common.errors import Conflict, Forbidden, Invalid, NotFound, ShoalError
 from common.model.network import IPAM, IPAMConfig, NetworkSpec
-from common.protocol.endpoint_table import NetworkChange, NodeNetwork
+from common.protocol.endpoint_table import NetworkChange, NodeNetwork, Peer
 from worker.network.endpoint_table import Table
 from worker.network.host_networks import HostNetworks
 from worker.network.local.config_only import Configs
@@ -137,3 +137,13 @@ def test_users_can_choose_a_subnet_inside_a_route_of_the_machine(
     for subnet in ("172.16.0.0/12", "172.0.0.0/8"):
         with pytest.raises(Forbidden, match="of a route of this machine"):
             made(subnet)
+
+
+def test_a_bridge_does_not_cover_a_node_behind_the_default_route(tmp_path: Path) -> None:
+    node = Node(tmp_path)
+    node.table.apply(NetworkChange(puts=(Peer(node_id="far", index=7, address="172.17.3.4"),)))
+    bridge = NetworkSpec(name="app", driver="bridge")
+    with pytest.raises(Forbidden, match=r"172\.17\.3\.4/32 of a node of the cluster"):
+        node.make(replace(bridge, ipam=IPAM(config=(IPAMConfig(subnet="172.17.3.0/24"),))))
+    node.make(bridge)
+    assert node.row("app")["IPAM"]["Config"][0]["Subnet"] == "172.18.0.0/16"
