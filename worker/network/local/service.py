@@ -147,6 +147,8 @@ class NodeNetworks:
         Raises Invalid, Forbidden, or Conflict if the name is in use.
         """
         config_only.check(spec)
+        for config in spec.ipam.config if spec.ipam else ():
+            local_spec.subnet_of(config, lambda: default_pools.choose(()))
         local_spec.check_name(spec.name)
         self._check_name(spec.name)
         return NetworkConfig(id=network_id, created=now, spec=spec)

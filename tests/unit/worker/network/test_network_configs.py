@@ -147,3 +147,9 @@ def test_a_bridge_does_not_cover_a_node_behind_the_default_route(tmp_path: Path)
         node.make(replace(bridge, ipam=IPAM(config=(IPAMConfig(subnet="172.17.3.0/24"),))))
     node.make(bridge)
     assert node.row("app")["IPAM"]["Config"][0]["Subnet"] == "172.18.0.0/16"
+
+
+def test_a_configuration_with_a_wrong_subnet_is_refused(tmp_path: Path) -> None:
+    wrong = replace(RANGES, ipam=IPAM(config=(IPAMConfig(subnet="172.30.1.1/24"),)))
+    with pytest.raises(Invalid, match=r"it should be 172\.30\.1\.0/24"):
+        Node(tmp_path).configure(wrong)
