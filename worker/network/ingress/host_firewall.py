@@ -34,7 +34,7 @@ from worker.network.netlink import nft
 from worker.network.netlink.connection import PASSING, Channel
 
 _DEADLINE_S = 10
-_LOCKED = 4  # exit code of iptables if it waited in vain for its lock
+_LOCKED = 4  # exit code of iptables if its lock stayed busy, but also if a kernel module is missing
 _NOT_NOW = os.EX_TEMPFAIL  # stands for an exit code if, for example, the daemon lacks descriptors
 # /proc/net would show the namespace of the process, not of this thread
 _LEGACY_TABLES = Path("/proc/thread-self/net")
@@ -65,14 +65,17 @@ class BlockingChain(NamedTuple):
         machines.
         """
         place = " ".join(self)
-        commands = forwarding_rules.commands(place, rules, bridges)
-        if not commands:
-            return ""
-        return (
-            f"the firewall of this machine ({place}) refuses forwarded packets, so containers may "
-            "not reach other networks, and published ports may not answer; allow these packets: "
-            f"{'; '.join(commands)}"
-        )
+        return _warning(place, forwarding_rules.commands(place, rules, bridges))
+
+
+def _warning(place: str, commands: Sequence[str]) -> str:
+    if not commands:
+        return ""
+    return (
+        f"the firewall of this machine ({place}) refuses forwarded packets, so containers may "
+        "not reach other networks, and published ports may not answer; allow these packets: "
+        f"{'; '.join(commands)}"
+    )
 
 
 def blocking_chains(
@@ -178,7 +181,8 @@ class Firewall:
         self._ipv6 = ipv6
         self._needed = not ipv6  # whether there are, or were, links that need firewall rules
         self._nft, self._legacy = (f"ip{'6' * ipv6}tables-{kind}" for kind in ("nft", "legacy"))
-        self._refusing: set[str] = set()  # iptables programs that refused Shoal's rules
+        self._failed: set[str] = set()  # iptables programs that have failed to add a rule
+        self._refusing: set[str] = set()  # those of them that are not tried again
         self.warnings: tuple[str, ...] = ()
 
     def drop_by_default(self) -> None:
@@ -226,12 +230,14 @@ class Firewall:
             have = self._have(tool, wanted)
             for rule in sorted(wanted - {rule for rule, _ in have}):
                 done = _done(tool, "--insert", "FORWARD", *rule.words(self._own))
+                if done.returncode:
+                    self._failed.add(tool)
                 if done.returncode not in (0, _LOCKED, _NOT_NOW):  # else it is tried again later
                     self._refusing.add(tool)
             for rule, words in have:
                 if rule not in wanted:
                     _run(tool, "--delete", "FORWARD", *words)
-        if self._refusing:
+        if self._failed:
             self._check_chains()
 
     def _wanted(self) -> set[Pass]:
@@ -240,12 +246,11 @@ class Firewall:
 
     def missing(self) -> set[KernelFact]:
         """Return the firewall rules that are needed but do not exist. Also update `warnings`."""
+        return {(tool, *rule) for tool in self._check_chains() for rule in self._absent(tool)}
+
+    def _absent(self, tool: str) -> list[Pass]:
         wanted = self._wanted()
-        return {
-            (tool, *rule)
-            for tool in self._check_chains()
-            for rule in wanted - {rule for rule, _ in self._have(tool, wanted)}
-        }
+        return sorted(wanted - {rule for rule, _ in self._have(tool, wanted)})
 
     def withdraw(self) -> None:
         """Remove Shoal's firewall rules, including those of an earlier daemon."""
@@ -291,8 +296,14 @@ class Firewall:
         )
         tools = [self._nft] if any(chain.is_iptables for chain in found) else []
         tools += [self._legacy] if self._legacy_drops() else []
-        left = [one for one in found if not one.is_iptables or self._nft in self._refusing]
-        warnings = (chain.warning(_rules(chain), self._links()) for chain in left)
+        absent = {tool: self._absent(tool) for tool in tools if tool in self._failed}
+        left = [one for one in found if not one.is_iptables or absent.get(self._nft)]
+        warnings = [chain.warning(_rules(chain), self._links()) for chain in left]
+        commands = [
+            " ".join([self._legacy, "--insert", "FORWARD", *rule.words(self._own)])
+            for rule in absent.get(self._legacy, ())
+        ]
+        warnings.append(_warning(self._legacy, commands))
         self.warnings = tuple(filter(None, warnings))
         return [tool for tool in tools if tool not in self._refusing]
 

@@ -272,3 +272,21 @@ def test_firewalld_is_asked_again_and_its_warnings_follow(monkeypatch: pytest.Mo
     assert (wall.missing(), len(wall.warnings)) == (set(), 1)
     monkeypatch.setattr(wall, "_runs", lambda: False)
     assert (wall.missing(), wall.warnings) == (set(), ())
+
+
+@pytest.mark.parametrize(("is_legacy", "code"), [(False, 4), (True, 4), (True, 1)])
+def test_a_warning_is_shown_while_rules_that_iptables_refused_are_missing(
+    iptables: FakeIptables, monkeypatch: pytest.MonkeyPatch, is_legacy: bool, code: int
+) -> None:
+    monkeypatch.setattr(host_firewall, "_rules", lambda _: "")
+    if is_legacy:
+        monkeypatch.setattr(nft, "base_chains", lambda _: [])
+        monkeypatch.setattr(Firewall, "_legacy_drops", lambda _: True)
+    firewall = Firewall(cast(Channel, None), "shoal0", dict)
+    iptables.broken, iptables.code = "--insert", code
+    firewall.admit()
+    (warning,) = firewall.warnings
+    assert ("iptables-legacy --insert FORWARD -i" if is_legacy else "nft insert rule") in warning
+    iptables.rules += [" ".join(one.words("shoal0")) for one in host_firewall.passes("shoal0", {})]
+    assert firewall.missing() == set()
+    assert firewall.warnings == ()
