@@ -200,7 +200,7 @@ def endpoint(
     connected = bool(address or address6)
     return {
         "IPAMConfig": fixed or None,
-        "Links": [_link(text) for text in item.links] if named and item and item.links else None,
+        "Links": list(item.links) if named and item and item.links else None,
         "Aliases": list(aliases) or None,
         "MacAddress": interface.mac or (item.mac if item is not None else ""),
         "DriverOpts": (item.options or None) if item is not None else None,
@@ -226,12 +226,6 @@ def _shown_link(text: str, name: str) -> str:
     """
     target, _, alias = text.strip("/").partition(":")
     return f"/{target}:/{name}/{(alias or target).rpartition('/')[2]}"
-
-
-def _link(text: str) -> str:
-    """Return the link CONTAINER_ID:ALIAS with the short form of the id."""
-    container_id, _, alias = text.partition(":")
-    return f"{container_id[:12]}:{alias}"
 
 
 def ports(container: Container) -> dict[str, list[dict[str, str]] | None]:

@@ -93,10 +93,11 @@ class Connections:
         )
 
     def _links(self, texts: tuple[str, ...], network: str) -> Iterator[str]:
-        """Yield links as CONTAINER_ID:ALIAS. Raises Invalid, Conflict.
+        """Yield links as CONTAINER:ALIAS. Raises Invalid, Conflict.
 
-        On the node's own bridge, containers cannot be found by name. So for this bridge, also yield
-        links with the name and the host name of the other container as ALIAS.
+        CONTAINER is a name, so that the link still works when that container is recreated. But on
+        the node's own bridge, containers cannot be found by name. There it is an id, and further
+        links have the name and the host name of the other container as ALIAS.
         """
         for text in texts:
             ref, _, alias = text.partition(":")
@@ -107,7 +108,8 @@ class Connections:
                 raise Invalid(f"could not get container for {ref}: {error}") from error
             if other.host_config.network_mode == "host":
                 raise Invalid(f"conflicting options: links and the host network, which {ref} has")
-            yield f"{other.id}:{_alias(alias.rpartition('/')[2] or other.name)}"
+            target = other.id if network == BRIDGE else other.name
+            yield f"{target}:{_alias(alias.rpartition('/')[2] or other.name)}"
             if network == BRIDGE:
                 there = self._attached(other) if other.record.network_mode == "private" else ()
                 if all(item.network_name != BRIDGE for item in there):

@@ -32,7 +32,7 @@ class Attachment(msgspec.Struct, frozen=True, kw_only=True):
     `shared`: True for a network of the cluster, if the container belongs to no task. Then the
     managers choose the addresses: `place` has their answer.
 
-    `aliases`: more DNS names of this container on the network. `links` ("CONTAINER_ID:ALIAS"):
+    `aliases`: more DNS names of this container on the network. `links` ("NAME_OR_ID:ALIAS"):
     names that only this sandbox can resolve. Of the networks with a gateway, the one with the
     highest `priority` provides the default route.
     """

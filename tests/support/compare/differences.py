@@ -119,7 +119,6 @@ INTENDED = (
              "error: Docker: .*address already in use.*; Shoal: None"),
     Intended("names of services", "--name S1",
              "error: Docker: .*service s1 not found; Shoal: None"),
-    Intended("`--link`", "--link", r"Links: Docker: \['c\d:al'\]; Shoal: \['ID:al'\]"),
     Intended("capabilities in `shoal service`", r"^shoal (?s:.*--cap-.*--cap-)",
              r"ContainerSpec.Capability(Add|Drop): "),
     Intended("`shoal service update`", r"^shoal (?s:.*)--group(-add)? (\w+) (?s:.*)--group-add \2 ",

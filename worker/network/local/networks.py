@@ -193,10 +193,11 @@ class LocalNetworks:
         gone = self._shown.pop(container_id, ())
         self.names.apply(NetworkChange(removes=tuple(key(item) for item in gone)))
 
-    def endpoint(self, network_id: str, container_id: str) -> list[NetworkItem]:
-        """Return the DNS entry of a running container on a network; [] if it has none there."""
-        shown = self._shown.get(container_id, ())
-        return [item for item in shown if item.network_id == network_id]
+    def endpoint(self, network_id: str, ref: str) -> list[NetworkItem]:
+        """Return the DNS entries on a network of the running container with this id or name."""
+        if ref not in self._shown:
+            return self.names.named(network_id, ref.lower())
+        return [item for item in self._shown[ref] if item.network_id == network_id]
 
 
 def dns_names(name: str, aliases: Sequence[str], id: str, hostname: str) -> tuple[str, ...]:
@@ -243,8 +244,8 @@ class Directory:
     ) -> None:
         """Combine the DNS names of the cluster and of this node with those of `--link`.
 
-        `links`: (network id, name in lower case) -> ids of linked containers. `on_listed` gets the
-        id of each service whose tasks are looked up.
+        `links`: (network id, name in lower case) -> ids or names of linked containers. `on_listed`
+        gets the id of each service whose tasks are looked up.
         """
         self._cluster = cluster
         self._here = here
@@ -291,6 +292,6 @@ def links(record: SandboxRecord) -> dict[tuple[str, str], set[str]]:
     found: dict[tuple[str, str], set[str]] = {}
     for item in record.spec.attachments:
         for link in item.links:
-            container_id, _, alias = link.partition(":")
-            found.setdefault((item.network_id, alias.lower()), set()).add(container_id)
+            ref, _, alias = link.partition(":")
+            found.setdefault((item.network_id, alias.lower()), set()).add(ref)
     return found

@@ -70,7 +70,7 @@ def test_endpoint_settings_are_stored_in_the_attachment(tmp_path: Path) -> None:
     found = connections(tmp_path, container("db")).attachment("one", point)
     assert found == replace(
         ONE, address="10.0.0.9", mac="02:00:00:00:00:aa", aliases=("a", "b"), priority=3,
-        links=("dbdbdbdb:db", "dbdbdbdb:store"),
+        links=("db:db", "db:store"),
     )  # fmt: skip
     shown = EndpointConfig(mac_address="02:42:0A:00:00:02", ip_address="10.0.0.2")
     assert connections(tmp_path / "3").attachment("one", shown).mac == ""

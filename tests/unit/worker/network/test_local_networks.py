@@ -436,3 +436,12 @@ def test_masquerading_and_internal_networks_change_the_bridge_rules() -> None:
     without = len(ruleset("t", [BridgeRule("br0", subnet, masquerade=False)], own))
     assert without == plain - 1
     assert len(ruleset("t", [internal], own)) > without
+
+
+def test_a_link_leads_to_a_recreated_container(world: World) -> None:
+    web = world.open(world.attachment("blue", links=("DB:store",)), name="web")
+    for _ in range(2):
+        db = world.open(world.attachment("blue"), name="DB")
+        world.here.show(db, api_view.network_id("me", "bridge"))
+        assert answer(world, web, "store") == [*db.sandbox.interfaces[0].addresses]
+        world.here.hide(db.spec.id)
