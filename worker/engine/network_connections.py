@@ -156,12 +156,14 @@ class Connections:
             _check_changeable(container)
             now = self._attached(container)
             names = {network}
-            try:
-                names.add(self._networks.inspect(network)["Id"])
-            except NotFound:  # the network was removed, but a stopped container may still have it
-                known = self._networks.in_cluster or any(_is_called(one, names) for one in now)
-                if not known:
-                    raise
+            # The container's own networks come first: one may be removed by now, or its name may
+            # be the beginning of another network's id.
+            if not any(_is_called(one, names) for one in now):
+                try:
+                    names.add(self._networks.inspect(network)["Id"])
+                except NotFound:
+                    if not self._networks.in_cluster:
+                        raise
             left = tuple(one for one in now if not _is_called(one, names))
             if len(left) == len(now):
                 raise Forbidden(f"container {container.id} is not connected to network {network}")

@@ -194,3 +194,12 @@ def test_after_a_crash_the_record_keeps_only_the_requested_address() -> None:
     box.sandbox = Sandbox(id=box.id, netns="/x", attachments=(found,))
     note_networks(box)
     assert box.record.attachments == (replace(requested, network_id="n1"),)
+
+
+async def test_a_name_that_begins_another_networks_id_disconnects_only_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Networks, "inspect", lambda *_: {"Name": "one", "Id": ONE.network_id})
+    box = container(attachments=(ONE, Attachment(network_id="", network_name="11", shared=True)))
+    await connections(tmp_path, box, in_cluster=True).disconnect(box, "11")
+    assert box.record.attachments == (ONE,)
