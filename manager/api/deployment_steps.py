@@ -128,9 +128,11 @@ def apply(
         and (found := tx.get(type_, part.id)) is not None
         and not is_leaving(found)
     ]
+    routed = {s.name for s in deployment.steps if s.is_held and order.is_routed(specs[s.name])}
     for part in leaving:
         if isinstance(part, Service) and (
             is_last
+            or (routed and routed <= names and order.has_proxy_port(part.spec))
             or any(order.succeeds(specs[s.name], part.spec, is_created=not s.revision) for s in due)
         ):
             stacks.remove_part(tx, part)

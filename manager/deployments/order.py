@@ -10,6 +10,7 @@ from graphlib import TopologicalSorter
 
 from msgspec.structs import replace
 
+from common.model import routes
 from common.model.service import GlobalJob, ReplicatedJob, Service, ServiceMode, ServiceSpec
 from common.model.task import RestartPolicy
 from manager.deployments.contents import image_of
@@ -89,7 +90,7 @@ def awaits(
         for name, others in nearest.items()
         if name in changed or name in runs
     }
-    _follow_claims(found, specs, old)
+    _follow_claims(found, specs, old, runs)
     return {spec.name: tuple(sorted(found.get(spec.name, ()))) for spec in specs}
 
 
@@ -142,15 +143,45 @@ def _reached(edges: Mapping[str, Iterable[str]], starts: Iterable[str]) -> set[s
 
 
 def _follow_claims(
-    found: dict[str, set[str]], specs: Sequence[ServiceSpec], old: Mapping[str, Service]
+    found: dict[str, set[str]],
+    specs: Sequence[ServiceSpec],
+    old: Mapping[str, Service],
+    runs: Collection[str],
 ) -> None:
     """Let a service that takes over a port or a route wait as long as the one that has it."""
     owners = {claim: name for name, one in old.items() for claim in _addresses(one.spec)}
     for spec in specs:
         for claim in _addresses(spec) if spec.name in found else ():
             others = found.get(owners.get(claim, ""), set())
-            if others and spec.name not in _reached(found, others):
+            if spec.name in _reached(found, others):
+                _write_together(found, {spec.name, owners[claim]}, runs)
+            else:
                 found[spec.name] = found[spec.name] | others
+    # The first route takes ports 80 and 443 for the proxy.
+    holders = {name for name, one in old.items() if has_proxy_port(one.spec)}
+    if holders and (routed := {spec.name for spec in specs if is_routed(spec)}):
+        _write_together(found, (holders | routed) & found.keys(), runs)
+
+
+def _write_together(found: dict[str, set[str]], names: set[str], runs: Collection[str]) -> None:
+    """Let `names`, and the services between them, get their specs at once.
+
+    Nothing changes if that would skip the wait for a one-time service.
+    """
+    group = {name for name in _reached(found, names) if names & _reached(found, [name])}
+    if group.isdisjoint(runs):
+        others = {other for name in group for other in found[name]} - group
+        found.update(dict.fromkeys(group, others))
+
+
+def is_routed(spec: ServiceSpec) -> bool:
+    return bool(extensions.parse_stored(spec).routes)
+
+
+def has_proxy_port(spec: ServiceSpec) -> bool:
+    """Whether `spec` publishes a port that routes need."""
+    ports = defaults.endpoint_ports(spec)
+    return any(port.protocol == "tcp" and port.published_port in routes.PORTS for port in ports)
 
 
 def _addresses(spec: ServiceSpec) -> set[str]:

@@ -21,6 +21,7 @@ from common.model.network import Network, NetworkSpec
 from common.model.node import Availability
 from common.model.secret import Secret, SecretSpec
 from common.model.service import (
+    EndpointSpec,
     ReplicatedJob,
     ReplicatedService,
     Service,
@@ -33,6 +34,7 @@ from common.model.task import (
     ContainerSpec,
     FileTarget,
     NetworkAttachmentConfig,
+    PortConfig,
     RestartPolicy,
     SecretReference,
     Task,
@@ -61,6 +63,9 @@ class Agents(FakeAgents):
 
 
 class NoRoutes:
+    def error(self, id, stack):
+        return ""
+
     def forget(self, id):
         pass
 
@@ -103,7 +108,7 @@ class Cluster(World):
     async def watch(self):
         async for event in self.store.events():
             if isinstance(task := event.object, Task):
-                name, version = image_of(task).split(":")
+                name, _, version = image_of(task).partition(":")
                 if name == "migrate" and task.status.state.has_node:
                     self.runs.add(task.id)
                 if name == "migrate" and task.status.state is TaskState.COMPLETE:
@@ -481,3 +486,37 @@ async def test_a_completed_task_on_a_drained_node_does_not_hold_up_a_deployment(
     await cluster.put(build.node("n1", availability=Availability.DRAIN))
     await asyncio.sleep(30)
     assert (await cluster.deploy(spec)).state == "succeeded"
+
+
+def site(version, **fronts):
+    """Return a stack whose services have a host, or "" for port 80. `front` depends on `web`."""
+    base, port = stack(version), PortConfig(target_port=80, published_port=80)
+    specs = {spec.name: spec for spec in base.services}
+    for name, host in fronts.items():
+        spec = specs.get(f"s_{name}") or service(name, version, "web:started" * (name == "front"))
+        if host:
+            spec = replace(spec, labels=spec.labels | {"shoal.route": f"{host}:80"})
+        else:
+            spec = replace(spec, endpoint_spec=EndpointSpec(ports=(port,)))
+        specs[spec.name] = spec
+    return replace(base, services=tuple(specs.values()))
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ({"front": "a.test"}, {"front": "b.test", "web": "a.test"}),
+        ({"front": ""}, {"front": "a.test", "web": "a.test/api"}),
+        ({"web": ""}, {"web": "a.test", "admin": "b.test"}),
+        ({"nginx": ""}, {"web": "a.test", "admin": "b.test"}),
+    ],
+)
+async def test_a_route_or_port_80_changes_hands_after_the_migration(cluster, before, after):
+    await cluster.put(replace(cluster.store.view().find(type(build.cluster()))[0], release=VERSION))
+    assert (await cluster.deploy(site(1, **before))).error == ""
+    cluster.agents.fails["migrate:2"] = TaskState.FAILED
+    assert "s_migrate" in (await cluster.deploy(site(2, **after))).error
+    [owner] = before
+    assert set(cluster.serving(owner)) == {f"{owner}:1"}
+    ended = await cluster.deploy(site(3, **after))
+    assert (ended.state, ended.error) == ("succeeded", "")
