@@ -199,7 +199,11 @@ def _owner(route: ServiceRoute) -> str:
 
 
 def _check_names(view: View, others: Iterable[ServiceRoute], own: Sequence[ServiceRoute]) -> None:
-    """A host belongs to one stack, and has one certificate. A path belongs to one service."""
+    """A host belongs to one stack, and a path to one service.
+
+    One change gives a host one certificate. Its other services may follow in later changes.
+    """
+    changed = {route.service.id for route in own}
     hosts: dict[str, list[ServiceRoute]] = {route.host: [] for route in own}
     for other in others:
         if other.host in hosts:
@@ -216,7 +220,8 @@ def _check_names(view: View, others: Iterable[ServiceRoute], own: Sequence[Servi
                     f"route {route.name} leads to service {other.service.spec.name} already; give "
                     f"{route.service.spec.name} another host or path"
                 )
-            if route.cert and other.cert and own_secret(view, route) != own_secret(view, other):
+            both = route.cert and other.cert and other.service.id in changed
+            if both and own_secret(view, route) != own_secret(view, other):
                 raise Conflict(
                     f"host {route.host} has the certificate {other.cert} by service "
                     f"{other.service.spec.name}; name the same secret, or none"

@@ -164,7 +164,9 @@ class RouteTable:
 
     def _certificates(self) -> dict[str, bytes]:
         issued, own = {}, {}
-        for route in (route for found in self._routes.values() for route in found):
+        every = (route for found in self._routes.values() for route in found)
+        # Of two secrets for one host, the last name wins, as in `certificates/hosts.py`.
+        for route in sorted(every, key=lambda route: route.cert):
             if route.host in self._issued:
                 issued[route.host] = self._issued[route.host]
             secret = self._secret(route, route.cert)

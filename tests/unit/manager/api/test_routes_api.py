@@ -22,6 +22,7 @@ from lab.routes import certificate
 from manager.certificates.hosts import routed_hosts
 from manager.deployments import route_checks
 from manager.diagnosis.route_problems import route_problems
+from manager.dispatcher.assignments.route_table import RouteTable
 from manager.routes.listing import all_routes
 from manager.routes.status import statuses
 from tests.support import build
@@ -166,6 +167,23 @@ async def test_a_stack_can_change_its_host_and_its_certificate_together(world: W
         web, secret = routed("s_web", f"{host}:80", "tls"), SecretSpec(name="s_tls", data=data)
         await world.api.stacks.deploy(StackSpec(name="s", services=(web,), secrets=(secret,)))
     assert [route.host for route in all_routes(world.store.view())] == ["b.test"]
+
+
+async def test_the_services_of_a_host_can_change_their_certificate_in_turn(world: World) -> None:
+    services, table = world.api.services, RouteTable(lambda _: [])
+    data = {"tls1": GOOD, "tls2": certificate("*.a.test")}
+    for name, pem in data.items():
+        secret = await world.api.secrets.create(SecretSpec(name=name, data=pem))
+        table.observe(secret, removed=False)
+    new, old = routed("api", "w.a.test/api:80", "tls2"), routed("web", "w.a.test:80", "tls1")
+    with pytest.raises(Conflict, match="name the same secret"):
+        await world.api.stacks.deploy(StackSpec(name="s", services=(new, old)))
+    api = await services.create(routed("api", "w.a.test/api:80", "tls1"))
+    web = await services.create(old)
+    table.observe(await services.update("api", api.version.index, new), removed=False)
+    table.observe(web, removed=False)
+    table.drain()
+    assert table.complete.certificates == {"w.a.test": data["tls2"]}
 
 
 async def test_a_wildcard_keeps_its_names_and_is_never_ordered(world: World) -> None:
