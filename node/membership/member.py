@@ -191,7 +191,7 @@ class ClusterMembership:
     @property
     def warnings(self) -> tuple[str, ...]:
         paused = [self.paused.warning] if self.paused else []
-        return (*self.follower.warnings, *self.trust.warnings, *paused)
+        return (*self.follower.warnings, *self.trust.warnings, *self.raft.warnings, *paused)
 
     def _leader(self) -> str:
         return self._agent.leader if self._agent else ""

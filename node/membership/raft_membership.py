@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from common.asyncio_tasks import run_in_thread_shielded
 from common.crypto.tls import MANAGER, WORKER
-from common.errors import Forbidden, ShoalError, Unavailable
+from common.errors import Conflict, Forbidden, Invalid, ShoalError, Unavailable
 from common.protocol.ca import RaftJoin, RaftJoined
 from common.protocol.timing import RETRY_MAX_S, retries
 from common.version import VERSION
@@ -36,6 +36,13 @@ class RaftMembership:
         self._trust = trust
         self.news = asyncio.Event()  # set when the Raft members or this node's addresses change
         self.next_id = ""  # the Raft id with which to start again, if the present one was removed
+        self._refusal = ""  # why the leader does not let this node join
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        if not self._refusal:
+            return ()
+        return (f"this node was promoted, but cannot join the managers: {self._refusal}",)
 
     @property
     def _state(self) -> NodeIdentity:
@@ -49,6 +56,12 @@ class RaftMembership:
 
         Tries again until it succeeds, or until the node is demoted.
         """
+        try:
+            await self._enter()
+        finally:
+            self._refusal = ""
+
+    async def _enter(self) -> None:
         backoff = retries()
         while not self._state.raft_id and self._trust.role == MANAGER:
             try:
@@ -59,6 +72,8 @@ class RaftMembership:
                     await self.join()
             except (ShoalError, OSError) as error:
                 log.warning("cannot join the managers yet", extra={"reason": str(error)})
+                if isinstance(error, Invalid | Conflict):  # these do not pass by themselves
+                    self._refusal = str(error)
                 # Perhaps only the last step failed, which saves the Raft id.
                 self._identity.save_soon(self._state)
                 await asyncio.sleep(backoff.next_s())

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from common.config import DaemonConfig
 from common.crypto.tls import MANAGER, Credentials, Identity
-from common.errors import Forbidden, NodeRemoved, ShoalError, Unavailable
+from common.errors import Forbidden, Invalid, NodeRemoved, ShoalError, Unavailable
 from common.ids import Ids
 from common.protocol.ca import RaftJoined
 from common.protocol.dispatcher import Manager
@@ -79,6 +79,26 @@ async def test_a_promoted_node_joins_the_managers_after_its_disk_was_full(
     await member.close()
     assert asked == ["/raft/join", "/raft/join"]
     assert member.state.raft_id == "r2"
+
+
+async def test_a_promoted_node_warns_while_the_leader_refuses_it(
+    deps: MembershipDeps, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    member = ClusterMembership(deps, STATE, CREDENTIALS)
+    errors, warned = [Unavailable("ask again"), Invalid("check the firewalls")], []
+
+    async def ask(*_: object) -> RaftJoined:
+        warned.append([one for one in member.warnings if "cannot join" in one])
+        if errors:
+            raise errors.pop(0)
+        return RaftJoined(raft_id="r")
+
+    monkeypatch.setattr(member.trust, "ask", ask)
+    await member.raft.enter()
+    await member.close()
+    text = "this node was promoted, but cannot join the managers: check the firewalls"
+    assert warned == [[], [], [text]]
+    assert text not in member.warnings
 
 
 @pytest.mark.parametrize(
