@@ -97,7 +97,11 @@ class SnapshotWriter:
         flags = os.O_CREAT | os.O_TRUNC | os.O_WRONLY | os.O_CLOEXEC
         self._handle = os.open(temporary, flags, 0o600)
         self._position = self._synced = 0
-        self._put(_MAGIC + _HEAD.pack(len(description), self._seed) + description)
+        try:
+            self._put(_MAGIC + _HEAD.pack(len(description), self._seed) + description)
+        except OSError:
+            self.abandon()
+            raise
 
     def add(self, piece: bytes | memoryview) -> None:
         """Write the next bytes of the state."""

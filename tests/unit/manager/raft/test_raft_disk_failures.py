@@ -19,7 +19,15 @@ from manager.raft import durable_files
 from manager.raft.errors import LogCorrupted, StorageFailed
 from manager.raft.file_pipeline import SPARES_MAX, FilePipeline
 from manager.raft.keyring import Keyring
-from manager.raft.message import Configuration, Entry, EntryKind, HardState, encode_configuration
+from manager.raft.message import (
+    Configuration,
+    Entry,
+    EntryKind,
+    HardState,
+    SnapshotMeta,
+    encode_configuration,
+)
+from manager.raft.snapshot_file import SnapshotWriter
 from manager.raft.storage import FileDisk
 from manager.raft.wal import Replay, entry_record
 from manager.raft.wal_segments import Segments
@@ -114,6 +122,17 @@ async def test_a_disk_that_becomes_full_leaves_no_incomplete_entry(
             more = entries(len(acknowledged) + 1, len(acknowledged) + 1, term=2)
             await disk.write(None, more)
         assert (await reopened(directory)).entries == (*acknowledged, *more)
+
+
+def test_a_snapshot_that_cannot_begin_leaves_no_file(
+    tmp_path: Path, failing_files: FailingFiles
+) -> None:
+    keyring, path = Keyring(tmp_path / "keyring"), tmp_path / "snapshot.tmp"
+    keyring.rotate()
+    failing_files.room = 0
+    with pytest.raises(OSError, match="No space left"):
+        SnapshotWriter(path, SnapshotMeta(1, 1, Configuration(), 0, 0), keyring)
+    assert not path.exists()
 
 
 async def test_a_log_is_closed_on_a_disk_that_has_become_read_only(
