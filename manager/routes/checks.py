@@ -21,6 +21,7 @@ _OPTIONS = (
     extension_labels.ROUTE_PASSWORD,
     extension_labels.ROUTE_TIMEOUT,
 )
+_FREE_PORTS = f"first remove all routes, and run: shoal service rm {routes.PROXY}"
 
 
 def check(view: View, services: Sequence[Service]) -> None:
@@ -256,11 +257,10 @@ def _check_ports(view: View, services: Iterable[Service], *, has_routes: bool) -
             continue
         for port in defaults.endpoint_ports(service.spec):
             if port.protocol == "tcp" and port.published_port in routes.PORTS:
-                spare = not any(map(routes_of, view.find(Service, routed=True)))
                 raise Conflict(
                     f"{sight.named(service)} publishes port {port.published_port}, but routes "
                     "need ports 80 and 443 of every node; publish another port, or "
-                    + (f"run: shoal service rm {routes.PROXY}" if spare else "use no routes")
+                    + ("use no routes" if has_routes else _FREE_PORTS)
                 )
 
 

@@ -262,6 +262,12 @@ async def test_the_proxy_comes_with_the_first_route_and_may_go_after_the_last(wo
     assert services.get(PROXY).id != first
 
 
+async def test_the_way_from_a_route_back_to_port_80_is_explained(world: World) -> None:
+    web = await world.api.services.create(routed("web", "a.test:80"))
+    with pytest.raises(Conflict, match=f"first remove all routes, and run: .* rm {PROXY}"):
+        await world.api.services.update("web", web.version.index, publishing("web", 80))
+
+
 async def test_start_first_is_the_default_unless_tasks_would_share_files(world: World) -> None:
     data = ContainerSpec(image="db:1", mounts=(Mount(type="volume", source="d", target="/d"),))
     wanted = (
