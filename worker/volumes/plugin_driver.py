@@ -194,7 +194,9 @@ class Drivers:
             await _bind(driver, where, place, self._ours)
             return
         try:
-            await self.detach(driver, name, place)  # an earlier try may have mounted the volume
+            # An earlier try may have mounted the volume. `detach` would also remove the link that
+            # keeps the new mount out of the state directory.
+            await self._unmount(driver, name, place)
         except PluginError:
             await run_in_thread_shielded(forget, place)
         asked = {"Name": name, "ID": self._ids.hex()}
@@ -216,6 +218,9 @@ class Drivers:
         Safe to repeat. Raises PluginError, OSError.
         """
         await run_in_thread_shielded(mount.detach, place)
+        await self._unmount(driver, name, place)
+
+    async def _unmount(self, driver: str, name: str, place: Path) -> None:
         if id := await read_in_thread(mounted_as, place):
             await self._ask(driver, "Unmount", {"Name": name, "ID": id}, _Answer, _MOUNT_S)
             await run_in_thread_shielded(forget, place)

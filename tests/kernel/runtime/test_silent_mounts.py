@@ -191,3 +191,22 @@ async def test_a_plugin_volume_is_mounted_again_after_its_server_has_ended(
     assert not mounting.is_mounted(volumes.path("db"))
     sc.unmount(str(served), sc.MNT_DETACH)
     await background.close()
+
+
+async def test_a_plugin_volume_is_mounted_outside_the_state_directory(
+    tmp_path: Path, plugin: FakePlugin
+) -> None:
+    """Otherwise, deleting the state directory would delete the volume's files."""
+    ids, state, background = Ids(random.Random(1)), tmp_path / "state", BackgroundTasks()
+    plugged = DriverRegistry((tmp_path / "run",), ids, (state, tmp_path / "shoal"), background)
+    volumes = Volumes(state / "volumes", SystemClock(), ids, lambda *_: None, lambda _: [], plugged)
+    await volumes.open()
+    await volumes.adopt({})
+    await volumes.create("db", driver="disks")
+    plugin.mountpoint = str(plugin.data / "db")
+    (plugin.data / "db" / "file").touch()
+    async with volumes.held(["db"], "one"):
+        assert os.listdir(volumes.path("db")) == ["file"]
+        assert not mounting.holds_mounts(state)
+    await background.close()
+    assert os.listdir(tmp_path / "shoal-volume-mounts") == plugin.ids("db") == []
