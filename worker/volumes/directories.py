@@ -2,6 +2,7 @@
 
 volumes/NAME/_data        the files; with options or a driver, their mount point or a link to it
 volumes/NAME/mounted      the id of a driver's mount (`plugin_driver.py`)
+volumes/NAME/mounted.lost exists from the removal of a broken mount until it is replaced
 volumes/NAME/filling      exists while an image's files are copied into the empty volume
 volumes/NAME/pending      exists until the volume's container is created, and while both are removed
 volumes/NAME/volume.json  labels, options and driver; with a copy (`common/disk/stored.py`)

@@ -5,6 +5,7 @@ The next daemon keeps the mounts that running containers need, and removes all o
 """
 
 import asyncio
+import contextlib
 import errno
 import ipaddress
 import os
@@ -22,6 +23,7 @@ from worker.volumes.mount import Failure, is_our_link
 from worker.volumes.options import Source
 from worker.volumes.unmount_lost import remove_lost
 
+_LOST = "mounted.lost"
 _RESOLVE_S = 5.0
 ANSWER_S = 20.0  # the directory of a bind mount must answer within this many seconds
 _PASSING = {
@@ -74,14 +76,22 @@ class MountRefs:
         `content.attach`.
         """
         async with self._locks.setdefault(name, asyncio.Lock()):
+            lost = place.with_name(_LOST)  # tells the next daemon
             # If a driver serves the files itself and was restarted, its earlier mount is broken.
             if await remove_lost(await read_in_thread(mount.mount_point, place)):
                 self._lost.add(name)
+                with contextlib.suppress(OSError):
+                    await run_in_thread_shielded(lost.touch)
             if not await read_in_thread(mount.is_mounted, place):
+                if await read_in_thread(lost.exists):
+                    self._lost.add(name)
                 if self._mounts is not None:
                     await run_in_thread_shielded(mount.replace_by_link, place, self._mounts)
                 others = self._holders.get(name, set()) - {holder}
                 await content.attach(place, held=bool(others) and name not in self._lost)
+            if name in self._lost:
+                with contextlib.suppress(OSError):
+                    await run_in_thread_shielded(lost.unlink)
             self._lost.discard(name)
             self.note(name, holder)
 

@@ -245,8 +245,9 @@ async def test_half_a_copy_stays_only_if_another_container_could_write(
     assert os.listdir(store.path("data")) == ([] if other in ("waits", "has ended") else ["half"])
 
 
+@pytest.mark.parametrize("restarts", [False, True])
 async def test_a_lost_mount_is_made_anew_even_if_the_first_try_fails(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, restarts: bool
 ) -> None:
     """With `held`, the plugin's directory would be used, in which nothing is mounted any more."""
     monkeypatch.setattr(mount_refs, "remove_lost", AsyncMock(side_effect=[True, False, False]))
@@ -254,9 +255,12 @@ async def test_a_lost_mount_is_made_anew_even_if_the_first_try_fails(
     content.attach.side_effect = [Unavailable("the plugin is down"), None, None]
     refs.note("data", "first")
     with pytest.raises(Unavailable):
-        await refs.take("data", "second", content, tmp_path)
-    await refs.take("data", "second", content, tmp_path)
-    await refs.take("data", "third", content, tmp_path)
+        await refs.take("data", "second", content, tmp_path / "_data")
+    if restarts:
+        refs = mount_refs.MountRefs()
+        refs.note("data", "first")
+    await refs.take("data", "second", content, tmp_path / "_data")
+    await refs.take("data", "third", content, tmp_path / "_data")
     assert [call.kwargs["held"] for call in content.attach.await_args_list] == [False, False, True]
 
 
