@@ -47,7 +47,18 @@ class FakeStorage:
         if name in self.broken:
             raise PluginFailed(f"{name} does not work")
         if name == "NodePublishVolume":
-            Path(request["target_path"]).mkdir(exist_ok=True)  # noqa: ASYNC240 - no real time
-        if name == "NodeUnpublishVolume" and Path(request["target_path"]).exists():  # noqa: ASYNC240
-            Path(request["target_path"]).rmdir()  # noqa: ASYNC240
+            self.publish(Path(request["target_path"]))
+        if name == "NodeUnpublishVolume":
+            self.unpublish(Path(request["target_path"]))
         return {}
+
+    def publish(self, target: Path) -> None:
+        """Make a link, because a mount needs root."""
+        if not target.is_symlink():
+            target.symlink_to("staged")
+
+    def unpublish(self, target: Path) -> None:
+        if target.is_symlink():
+            target.unlink()
+        elif target.exists():
+            target.rmdir()

@@ -285,6 +285,13 @@ class ClusterVolumes:
             await csi_node.mount(self._plugins, volume, directory)
             published = directory / csi_node.PUBLISHED
             place.has_mount = await read_in_thread(mount.is_mounted, published)
+            if not place.has_mount and await read_in_thread(_is_directory, published):
+                # Tasks would write to this node's own directory, which a reboot empties.
+                raise Conflict(
+                    f"plugin {volume.driver} reported success, but nothing is mounted at "
+                    f"{published}; if it runs in a container, start this with "
+                    f"-v {self._directory}:{self._directory}:rshared"
+                )
             place.is_mounted = True
             self._wake()
             return
@@ -378,6 +385,11 @@ def _prepare(directory: Path, meta: _Meta) -> None:
     if not holds_mounts(directory):
         with contextlib.suppress(OSError):
             _remove(directory / csi_node.PUBLISHED)
+
+
+def _is_directory(place: Path) -> bool:
+    """Whether `place` is a directory, and not a link or a device, which need no mount."""
+    return not place.is_symlink() and place.is_dir()
 
 
 def _remove(place: Path) -> None:

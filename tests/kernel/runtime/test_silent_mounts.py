@@ -6,7 +6,6 @@ import random
 from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -126,11 +125,9 @@ class Served(FakeStorage):
         super().__init__()
         self.servers: list[int] = []
 
-    async def call(self, method: str, **request: Any) -> dict[str, Any]:
-        answer = await super().call(method, **request)
-        if method == "Node/NodePublishVolume":
-            self.servers.append(mount_silent(Path(request["target_path"])))
-        return answer
+    def publish(self, target: Path) -> None:
+        target.mkdir(exist_ok=True)
+        self.servers.append(mount_silent(target))
 
 
 async def test_a_cluster_volume_is_mounted_again_after_its_plugin_has_ended(tmp_path: Path) -> None:

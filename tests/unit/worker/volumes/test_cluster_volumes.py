@@ -317,3 +317,16 @@ async def test_no_task_gets_a_volume_that_its_plugin_is_unmounting(node: Node) -
         volumes.take(NodeVolumes(mounted=(volume(),)))
         with pytest.raises(Conflict, match="not mounted in time"):
             await volumes.ready(task("v1"), 1)
+
+
+async def test_no_task_gets_a_directory_whose_mount_only_the_plugin_sees(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The task would write to /run, and lose its files at the next reboot."""
+    async with node.running() as volumes:
+        with monkeypatch.context() as patch:
+            patch.setattr(node.storage, "publish", Path.mkdir)
+            volumes.take(NodeVolumes(mounted=(volume(),)))
+            with pytest.raises(Conflict, match=r"nothing is mounted at .*rshared"):
+                await volumes.ready(task("v1"), 1)
+        await volumes.ready(task("v1"))
