@@ -153,12 +153,16 @@ class Drivers:
     async def remove(self, driver: str, name: str) -> None:
         """Let the driver remove a volume.
 
-        Raises PluginError if the driver refuses, and still has the volume.
+        Raises PluginError if the driver refuses, and may still have the volume.
         """
         try:
             await self._ask(driver, "Remove", {"Name": name}, _Answer, _MOUNT_S)
         except PluginError:
             if await self.describe(driver, name) is not None:
+                raise
+            # `describe` cannot tell a missing volume from a failure of the driver's storage.
+            listed = await self._ask(driver, "List", {}, _Listed, _ASK_S)
+            if any(volume.name == name for volume in listed.volumes or ()):
                 raise
 
     async def _ask(

@@ -462,3 +462,14 @@ async def test_a_container_gets_an_existing_volume_with_other_options(node: Node
     await node.volumes.create("db", driver="disks", opts={"size": "1"})
     await node.volumes.create("db", driver="disks", opts={"size": "2"}, as_is=True)
     assert (await node.volumes.inspect("db"))["Options"] == {"size": "1"}
+
+
+@pytest.mark.parametrize("failing", [("Remove", "Get"), ("Remove", "Get", "List")])
+async def test_a_removal_fails_while_the_storage_of_the_plugin_is_down(
+    node: Node, failing: tuple[str, ...]
+) -> None:
+    await node.volumes.create("db", driver="disks")
+    node.plugin.errors = {f"VolumeDriver.{method}": "no route to host" for method in failing}
+    with pytest.raises(ShoalError, match="no route to host"):
+        await node.volumes.remove("db")
+    assert node.volumes.has("db")
