@@ -417,7 +417,7 @@ class Volumes:
                 await self._mounts.free_place(volume)
             drivers = self._plugged.drivers if driver != LOCAL else None
             missing = drivers is not None and await drivers.describe(driver, name) is None
-            if known is None and (pending or driver == LOCAL):
+            if known is None and pending:
                 # Store the record first, so that this node knows the volume even after a crash.
                 await self._store(volume, pending, sync)
             if drivers is not None and missing:
@@ -428,12 +428,15 @@ class Volumes:
                         await run_in_thread_shielded(self._directories.remove, name)
                     raise
             if known is None:
-                if driver != LOCAL and not pending:
-                    await self._store(volume, pending, sync)
-                self._volumes[name] = volume
-                self._report(name)
-                self._publish("volume", "create", name, {"driver": driver})
+                await uninterrupted(self._add(volume, pending, sync))
             return self._shown(volume)
+
+    async def _add(self, volume: Volume, is_stored: bool, sync: bool) -> None:
+        if not is_stored:
+            await self._store(volume, False, sync)
+        self._volumes[volume.name] = volume
+        self._report(volume.name)
+        self._publish("volume", "create", volume.name, {"driver": volume.driver})
 
     async def _store(self, volume: Volume, pending: bool, sync: bool) -> None:
         with disk_errors(f"create volume {volume.name}"):

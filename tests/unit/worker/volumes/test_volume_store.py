@@ -15,6 +15,7 @@ import pytest
 from common.clock import SystemClock
 from common.errors import NotFound, Unavailable
 from common.ids import Ids
+from tests.support.slow_thread import cancel_during
 from worker.volumes import directories, mount_refs
 from worker.volumes.mount_refs import Mounted
 from worker.volumes.volume_service import Volumes
@@ -274,3 +275,11 @@ async def test_the_warning_about_ignored_options_shows_no_password(
         await store.create("data", opts=opts, as_is=True)
     assert "are ignored" in caplog.text
     assert "secret" not in caplog.text
+
+
+async def test_a_cancelled_creation_leaves_no_unknown_volume(tmp_path: Path) -> None:
+    """Its directory would be in the way of a move or a restore."""
+    store = volumes(tmp_path)
+    await store.open()
+    await cancel_during(store.create("data"), store._directories, "make")
+    assert os.listdir(tmp_path) == [volume.name for volume in store.records()]
