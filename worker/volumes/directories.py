@@ -120,6 +120,8 @@ class Directories:
         is_new = not directory.exists()
         try:
             (directory / DATA).mkdir(parents=True, exist_ok=True)
+            if is_new:
+                (directory / DATA).chmod(0o755)  # whatever the daemon's umask is
             if pending:
                 (directory / _PENDING).touch()
             directory.chmod(0o700)

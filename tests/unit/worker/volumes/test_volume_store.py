@@ -283,3 +283,13 @@ async def test_a_cancelled_creation_leaves_no_unknown_volume(tmp_path: Path) -> 
     await store.open()
     await cancel_during(store.create("data"), store._directories, "make")
     assert os.listdir(tmp_path) == [volume.name for volume in store.records()]
+
+
+async def test_all_users_can_read_a_new_volume_with_any_umask_of_the_daemon(tmp_path: Path) -> None:
+    store, before = volumes(tmp_path), os.umask(0o077)
+    try:
+        await store.open()
+        await store.create("data")
+    finally:
+        os.umask(before)
+    assert store.path("data").stat().st_mode & 0o777 == 0o755
