@@ -387,3 +387,18 @@ def test_the_cgroup_of_a_container_that_ends_frozen_is_removed(
         assert hierarchy.remove(path)
     assert not os.path.exists(f"{cgroups.ROOT}/freezer/{path}")
     hierarchy.discard_empty(GROUP)
+
+
+def test_a_new_volume_gets_the_images_hard_links_and_pipes(tmp_path: Path) -> None:
+    data, volume = tmp_path / "lower/data", tmp_path / "volume"
+    for directory in (data / "a", data / "b", tmp_path / "upper", volume):
+        directory.mkdir(parents=True)
+    (data / "a/file").write_text("once")
+    os.link(data / "a/file", data / "b/file")
+    os.mkfifo(data / "pipe")
+    os.chown(data / "pipe", 5, 6)
+    os.chmod(data / "pipe", 0o622)
+    assert copy_up((tmp_path / "upper", data.parent), "/data", volume)
+    assert (volume / "a/file").samefile(volume / "b/file")
+    info = (volume / "pipe").stat()
+    assert (info.st_uid, info.st_gid, info.st_mode) == (5, 6, stat.S_IFIFO | 0o622)
