@@ -76,8 +76,11 @@ def run_spec(view: View, service: Service, config: RunConfig, id: str) -> Servic
     if local_volumes.has_local_data(task) or any(map(_is_old, view.all(Node))):
         where += (f"node.id in ({', '.join(node.id for node in nodes)})",)
     suffix = f"-run-{id[:6]}"
+    name = service.spec.name[: _NAME_MAX - len(suffix)] + suffix
+    # By this alias, DNS knows the run's stack, and prefers its services to those of other stacks.
+    alias = name.removeprefix(f"{service.spec.labels.get(labels.STACK, '')}_")
     return ServiceSpec(
-        name=service.spec.name[: _NAME_MAX - len(suffix)] + suffix,
+        name=name,
         labels=_labels(service.spec, container),
         mode=ServiceMode(replicated_job=ReplicatedJob(max_concurrent=1, total_completions=1)),
         endpoint_spec=EndpointSpec(mode="dnsrr"),
@@ -88,7 +91,7 @@ def run_spec(view: View, service: Service, config: RunConfig, id: str) -> Servic
             placement=replace(placement, constraints=where, max_replicas=0),
             runtime=task.runtime,
             networks=tuple(
-                replace(wish, aliases=())
+                replace(wish, aliases=(alias,) if wish.aliases else ())
                 for wish in task.networks
                 if wish.target != routes.NETWORK_ID
             ),

@@ -14,12 +14,16 @@ from common.model.stack_run import RunConfig
 from common.model.task import ContainerSpec, NetworkAttachmentConfig, TaskState
 from common.model.task_template import context, expand
 from common.model.volume import VolumeHome
+from common.protocol.endpoint_table import NetworkChange, OverlayEndpoint, ServiceEntry
 from manager.api import validate
 from manager.api.runs import put_run
 from manager.deployments import runs
+from manager.dispatcher.assignments.endpoint_entries import service_entries
 from manager.volume_rules import users
 from tests.support import build
 from tests.support.memory_proposer import memory_store
+from worker.network.dns.names import Scope, lookup
+from worker.network.endpoint_table import Table
 
 
 def node(name, *volumes, release="0.4.0", **more):
@@ -77,7 +81,7 @@ async def test_a_run_gets_nothing_that_leads_requests_to_it_or_repeats_it():
     made = runs.run_spec(view, replace(web, spec=spec), RunConfig(env=("B=3",)), "id")
     container = made.task_template.container_spec
     assert (made.labels, container.labels, container.hostname) == ({STACK: "shop"}, {}, "")
-    assert made.task_template.networks == (NetworkAttachmentConfig(target="net"),)
+    assert made.task_template.networks == (replace(wishes[0], aliases=("web-run-id",)),)
     assert (made.endpoint_spec.ports, container.healthcheck.test) == ((), ("NONE",))
     assert (container.env, made.task_template.restart_policy.condition) == (("A=1", "B=3"), "none")
 
@@ -202,3 +206,22 @@ async def test_the_templates_of_a_run_name_its_service():
         "/shop_db",
         ":/nfs/shop_db",
     ]
+
+
+async def test_for_a_run_a_name_means_the_service_of_its_own_stack():
+    web, wish = service("web", ""), NetworkAttachmentConfig(target="net", aliases=("web",))
+    spec = replace(web.spec, task_template=replace(web.spec.task_template, networks=(wish,)))
+    made = runs.run_spec(
+        (await stored(node("a"))).view(), replace(web, spec=spec), RunConfig(), "id"
+    )
+    (job,) = service_entries(replace(web, id="id", spec=made), str)
+    own = OverlayEndpoint(
+        task_id="t", network_id="net", node_id="a", address="10.0.1.9", mac="", service_id="id"
+    )
+    databases = (
+        ServiceEntry(service_id=name, name=name, vips={"net": vip}, aliases={"net": ("db",)})
+        for name, vip in (("shop_db", "10.0.1.2"), ("staging_db", "10.0.1.3"))
+    )
+    table = Table()
+    table.apply(NetworkChange(puts=(job.item, own, *databases)))
+    assert lookup(table, [Scope("net", "net", own.address)], "db").addresses == ["10.0.1.2"]
