@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from ipaddress import IPv4Address, IPv6Address
 from typing import NamedTuple
 
-A, PTR, AAAA, OPT, ANY = 1, 12, 28, 41, 255
+A, NS, SOA, PTR, TXT, AAAA, OPT, ANY, CAA = 1, 2, 6, 12, 16, 28, 41, 255, 257
 INTERNET = 1
 NOERROR, FORMERR, SERVFAIL, NXDOMAIN, NOTIMP, REFUSED = range(6)
 BADVERS = 16  # error code of EDNS; its upper bits are in the OPT record

@@ -23,6 +23,8 @@ from worker.network.dns import message
 from worker.network.netlink.codec import address as wire_address
 
 _TASKS = "tasks."
+# An alias may be a public name. ACME clients and mail servers need these records of its zone.
+_PUBLIC = (message.NS, message.SOA, message.TXT, message.CAA)
 
 
 class Scope(NamedTuple):
@@ -59,6 +61,8 @@ def resolve(
     """Return the answer to a query of type `kind` for `name` (in lower case)."""
     if kind == message.PTR:
         return _pointer(table, scopes, message.reverse_address(name))
+    if kind in _PUBLIC and "." in name:
+        return None
     found = lookup(table, scopes, name)
     if found is None:
         return None

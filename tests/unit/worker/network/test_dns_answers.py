@@ -206,3 +206,13 @@ def test_names_that_dns_forbids_are_not_sent(name: str) -> None:
     with pytest.raises(message.Malformed):
         message.encode_name(name)
     assert message.encode_name(".".join(["web"] * 63)).endswith(b"\x03web\0")
+
+
+@pytest.mark.parametrize("kind", [2, 6, 16, 257], ids=["NS", "SOA", "TXT", "CAA"])
+def test_an_alias_does_not_hide_the_zone_of_a_public_name(table: Table, kind: int) -> None:
+    proxy = ServiceEntry(
+        service_id="p", name="proxy", vips={"blue": "10.0.1.3"}, aliases={"blue": ("shop.test",)}
+    )
+    table.apply(NetworkChange(puts=(proxy,)))
+    assert ask(table, [BLUE], "shop.test", kind) is None
+    assert ask(table, [BLUE], "shop.test", AAAA) == ask(table, [BLUE], "proxy", kind) == []
