@@ -126,7 +126,8 @@ class ServiceEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False, tag="ser
 class IngressBackend(msgspec.Struct, frozen=True, kw_only=True, gc=False, tag="ingress"):
     """A task that serves published ports of its service.
 
-    `address` is the task's address in its node's own subnet.
+    `address` is the task's address in its node's own subnet. `ports` are those for which the task
+    has another target than its service, because an update has yet to replace it.
     """
 
     task_id: str
@@ -134,6 +135,7 @@ class IngressBackend(msgspec.Struct, frozen=True, kw_only=True, gc=False, tag="i
     node_id: str
     address: str
     active: bool = False
+    ports: tuple[PublishedPort, ...] | UnsetType = UNSET
 
 
 NetworkItem = Peer | OverlayNetwork | NodeNetwork | OverlayEndpoint | ServiceEntry | IngressBackend

@@ -15,7 +15,7 @@ from common.model import route_label
 from common.model.base import Model
 from common.model.mounts import Mount
 from common.model.node import Node
-from common.model.service import Service
+from common.model.service import Service, ServiceSpec
 from common.model.task import PortConfig, Task, TaskSpec, TaskState
 from manager.specs import constraint, defaults, revisions
 
@@ -48,6 +48,13 @@ def is_dirty(service: Service, task: Task, node: Node | None) -> bool:
     if replace(actual, placement=wanted.placement) != wanted:
         return True
     return actual != wanted and (node is None or not constraint.fits(constraints(wanted), node))
+
+
+def runs_spec(task: Task, service: Service, spec: ServiceSpec) -> bool:
+    """Whether `task` matches `spec`, wherever it should run."""
+    placed = replace(task.spec, placement=spec.task_template.placement)
+    staying = replace(task, spec=placed, leaving=False)
+    return not is_dirty(replace(service, spec=spec), staying, None)
 
 
 def constraints(spec: TaskSpec) -> tuple[str, ...]:

@@ -24,6 +24,7 @@ from common.protocol.endpoint_table import (
     OverlayEndpoint,
     OverlayNetwork,
     Peer,
+    PublishedPort,
     ServiceEntry,
     key,
 )
@@ -337,13 +338,15 @@ class Table:
         service = self.service(service_id)
         if service is None:
             return {}
-        addresses = [
-            item.address
+        backends = [
+            item
             for item in self._backends.get(service_id, {}).values()
             if item.active and item.address
         ]
         return {
-            (port.protocol, port.published): {(address, port.target) for address in addresses}
+            (port.protocol, port.published): {
+                (item.address, _target(item, port)) for item in backends
+            }
             for port in service.ports
         }
 
@@ -388,6 +391,13 @@ def _discard(index: dict, outer: object, inner: str) -> None:  # type: ignore[ty
         inside.pop(inner, None)
         if not inside:
             del index[outer]
+
+
+def _target(backend: IngressBackend, port: PublishedPort) -> int:
+    for own in backend.ports or ():
+        if (own.protocol, own.published) == (port.protocol, port.published):
+            return own.target
+    return port.target
 
 
 def _is_narrow(service: ServiceEntry) -> bool:

@@ -27,7 +27,8 @@ from common.protocol.endpoint_table import (
     ServiceEntry,
     Subnet,
 )
-from manager.specs import extensions
+from manager.specs import defaults, extensions, revisions
+from manager.specs.task_dirty import runs_spec
 
 EVERYWHERE = ""  # topic of items that all nodes get
 Topics = frozenset[str]
@@ -112,11 +113,13 @@ def service_entries(service: Service, network_id: Callable[[str], str]) -> list[
     return [Entry(item, topics)]
 
 
-def task_entries(task: Task, *, ingress: bool, active: bool) -> list[Entry]:
+def task_entries(
+    task: Task, *, ingress: bool, active: bool, ports: tuple[PublishedPort, ...] = ()
+) -> list[Entry]:
     """Return the endpoints of a task on its networks.
 
     With `ingress`, also return the task's backend for the published ports. `active` says whether
-    the task can receive requests.
+    the task can receive requests. `ports`: see `earlier_ports`.
     """
     if not has_endpoints(task):
         return []
@@ -132,6 +135,7 @@ def task_entries(task: Task, *, ingress: bool, active: bool) -> list[Entry]:
             node_id=task.node_id,
             address=task.status.node_address,
             active=active,
+            ports=ports or UNSET,
         )
         entries.append(Entry(backend, ON_ALL_NODES))
     return entries
@@ -236,6 +240,28 @@ def ingress_ports(service: Service) -> tuple[PublishedPort, ...]:
         )
         for port in service.endpoint.ports
         if port.publish_mode == "ingress" and port.published_port
+    )
+
+
+def was_made_for_ports(task: Task, service: Service) -> bool:
+    """Whether `task` was made from a spec with the ports that `service` has now."""
+    # Tasks that are made from an earlier spec while an update is paused have no version.
+    return task.spec_version is not None and task.ports == service.endpoint.ports
+
+
+def earlier_ports(task: Task, service: Service) -> tuple[PublishedPort, ...]:
+    """Return the ports in ingress mode that last had another target for the program of `task`."""
+    if was_made_for_ports(task, service) or runs_spec(task, service, service.spec):
+        return ()
+    # A task keeps the ports of its creation, even if a target was corrected afterwards.
+    specs = (spec for _, spec in revisions.history(service) if runs_spec(task, service, spec))
+    now = {(port.protocol, port.published): port.target for port in ingress_ports(service)}
+    return tuple(
+        PublishedPort(
+            protocol=port.protocol, published=port.published_port, target=port.target_port
+        )
+        for port in next(map(defaults.endpoint_ports, specs), task.ports)
+        if now.get((port.protocol, port.published_port)) not in (None, port.target_port)
     )
 
 

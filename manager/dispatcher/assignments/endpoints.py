@@ -6,6 +6,8 @@ from common.model.network import Network
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task
+from common.protocol.endpoint_table import PublishedPort
+from common.releases import is_older
 from manager.dispatcher.assignments import endpoint_entries
 from manager.dispatcher.assignments.endpoint_entries import Topics
 from manager.dispatcher.assignments.endpoint_feed import EndpointFeed
@@ -15,6 +17,7 @@ from manager.dispatcher.assignments.endpoint_table import (
 from manager.dispatcher.assignments.route_table import RouteTable
 from manager.dispatcher.assignments.task_index import TaskIndex, discard
 from manager.dispatcher.assignments.task_lists import Proxies, possible_proxies
+from manager.specs.node_release import BACKEND_PORTS
 
 
 class Endpoints:
@@ -32,6 +35,7 @@ class Endpoints:
         self._network_ids: dict[str, str] = {}  # by name
         self._network_users: dict[str, dict[str, None]] = {}  # network id or name -> service ids
         self._ingress: set[str] = set()  # ids of services that publish ports on all nodes
+        self._old_nodes: set[str] = set()  # ids of nodes before the release BACKEND_PORTS
 
     def objects(self) -> list[Object]:
         """Return the known objects that the index does not have."""
@@ -42,6 +46,8 @@ class Endpoints:
 
     def put_node(self, node: Node) -> None:
         self._table.replace(_owner(node), endpoint_entries.node_entries(node))
+        release = node.description.engine.engine_version  # "" until a new node has connected
+        self._set_old(node.id, bool(release) and is_older(release, BACKEND_PORTS))
 
     def refresh_node(self, node_id: str) -> None:
         """Update the endpoints on a node that has gone down, returned or rebooted."""
@@ -64,6 +70,10 @@ class Endpoints:
         self._put_service_entries(service)
         has_ports = bool(endpoint_entries.ingress_ports(service)) and not service.pending_delete
         self._set_ingress(service.id, has_ports)
+        if has_ports and old is not None:
+            for task in self._index.serving(service.id):
+                if not all(endpoint_entries.was_made_for_ports(task, s) for s in (old, service)):
+                    self._show_task(task)
 
     def put_task(self, old: Task | None, task: Task) -> None:
         self._count(old, -1)
@@ -84,6 +94,8 @@ class Endpoints:
             case Task():
                 self._count(old, -1)
                 self.routes.task_changed(old)
+            case Node():
+                self._set_old(old.id, False)
             case Service():
                 self._note_networks(old, wanted=False)
                 self._set_ingress(old.id, False)
@@ -143,9 +155,20 @@ class Endpoints:
             for task in self._index.tasks_of_service(service_id):
                 self._show_task(task)
 
+    def _set_old(self, node_id: str, is_old: bool) -> None:
+        if is_old != (node_id in self._old_nodes):
+            self._old_nodes ^= {node_id}
+            if self._old_nodes <= {node_id}:  # it is the first one, or was the last one
+                for service_id in sorted(self._ingress):
+                    for task in self._index.serving(service_id):
+                        self._show_task(task)
+
     def _show_task(self, task: Task) -> None:
         ingress, active = task.service_id in self._ingress, self._index.serves(task)
-        entries = endpoint_entries.task_entries(task, ingress=ingress, active=active)
+        ports: tuple[PublishedPort, ...] = ()
+        if ingress and active and not self._old_nodes:
+            ports = endpoint_entries.earlier_ports(task, self._index.services[task.service_id])
+        entries = endpoint_entries.task_entries(task, ingress=ingress, active=active, ports=ports)
         self._table.replace(_owner(task), entries)
         self.routes.task_changed(task)
 

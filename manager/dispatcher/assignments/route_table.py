@@ -8,21 +8,19 @@ import contextlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 
-from msgspec.structs import replace
-
 from common.errors import Invalid
 from common.model import extension_labels, route_label, routes
 from common.model.base import Object
 from common.model.certificates import AcmeAccount, Certificate
 from common.model.secret import Secret
-from common.model.service import Service, ServiceSpec
+from common.model.service import Service
 from common.model.task import Task
 from common.protocol.routes import RouteChange, RouteEntry, RouteOptions
 from manager.dispatcher.assignments.endpoint_entries import bare, has_endpoints
 from manager.routes import proxy_service
 from manager.routes.listing import ServiceRoute, routes_of
 from manager.specs import extensions, revisions, route_password
-from manager.specs.task_dirty import is_dirty
+from manager.specs.task_dirty import runs_spec
 
 
 class RouteTable:
@@ -186,20 +184,13 @@ def _port(route: ServiceRoute, task: Task) -> int:
     """Return the port of `task`: the last one that was set for the program that it runs."""
     label, service = extension_labels.ROUTE, route.service
     text = task.service_annotations.labels.get(label, "")
-    if text == service.spec.labels[label] or _runs(task, service, service.spec):
+    if text == service.spec.labels[label] or runs_spec(task, service, service.spec):
         return route.port
     # A task keeps the labels of its creation, even if the port was corrected afterwards.
-    specs = (spec for _, spec in revisions.history(service) if _runs(task, service, spec))
+    specs = (spec for _, spec in revisions.history(service) if runs_spec(task, service, spec))
     text = next((spec.labels.get(label, text) for spec in specs), text)
     try:
         earlier = route_label.parse(label, text)
     except Invalid:
         return route.port
     return next((one.port for one in earlier if one.name == route.name), route.port)
-
-
-def _runs(task: Task, service: Service, spec: ServiceSpec) -> bool:
-    """Whether `task` matches `spec`, wherever it should run."""
-    placed = replace(task.spec, placement=spec.task_template.placement)
-    staying = replace(task, spec=placed, leaving=False)
-    return not is_dirty(replace(service, spec=spec), staying, None)

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from common.model.network import Network
-from common.model.node import Node, NodeState, NodeStatus
+from common.model.node import EngineDescription, Node, NodeState, NodeStatus
 from common.model.service import Endpoint, EndpointSpec, Service, VirtualIP
 from common.model.task import (
     NetworkAttachment,
@@ -36,6 +36,7 @@ from common.protocol.endpoint_table import (
     key,
 )
 from manager.dispatcher.assignments.assignments import Assignments
+from manager.specs import revisions
 from tests.support import build
 from tests.support.assignments import load
 from worker.network.dns.names import Found, Scope, lookup
@@ -240,6 +241,65 @@ def test_every_node_gets_the_backends_of_published_ports(assignments: Assignment
     )
     assert not mirror.kinds(IngressBackend)
     assert not mirror.kinds(ServiceEntry)
+
+
+def of_release(number: int, release: str) -> Node:
+    made, engine = node(number), EngineDescription(engine_version=release)
+    return replace(made, description=replace(made.description, engine=engine))
+
+
+def updated(web: Service, version: int, image: str, target: int) -> Service:
+    ports = (build.port(target, 30000),)
+    new = build.service(image=image, ports=ports, spec_version=version)
+    web = revisions.with_revision(web, new.spec, "update", web.created_at)
+    return replace(web, spec_version=new.spec_version, endpoint=Endpoint(ports=ports))
+
+
+def backend_of(web: Service, number: int) -> Task:
+    made = replace(task(number, 1), spec=web.spec.task_template, spec_version=web.spec_version)
+    return replace(made, ports=web.endpoint.ports)
+
+
+def targets(assignments: Assignments) -> list[int]:
+    table = Table()
+    table.apply(NetworkChange(puts=tuple(connect(assignments, 3).items.values())))
+    return [port for _, port in sorted(table.published(service().id)["tcp", 30000])]
+
+
+@pytest.mark.parametrize(
+    ("updates", "wanted"),
+    [
+        ([("web:2", 8080)], [80, 8080]),
+        ([("web:2", 8080), ("web:3", 8080)], [80, 8080]),
+        ([("web:2", 8080), ("web:1", 8080)], [8080, 8080]),
+        ([("web:2", 8080), ("web:1", 80)], [80, 80]),
+        ([("web:1", 8080)], [8080, 8080]),
+        ([("web:1", 8080), ("web:2", 9090)], [8080, 9090]),
+    ],
+)
+def test_a_backend_has_the_last_target_port_that_was_set_for_its_program(
+    assignments: Assignments, updates: list[tuple[str, int]], wanted: list[int]
+) -> None:
+    web = updated(service(), 2, "web:1", 80)
+    observe(assignments, *(of_release(n, "0.4.0") for n in (1, 2, 3)), web, backend_of(web, 1))
+    for version, update in enumerate(updates, 3):
+        observe(assignments, web := updated(web, version, *update))
+    observe(assignments, backend_of(web, 2))
+    assert targets(assignments) == wanted
+
+
+def test_backends_have_ports_of_their_own_only_if_all_nodes_can_read_them(
+    assignments: Assignments,
+) -> None:
+    web = updated(service(), 2, "web:1", 80)
+    observe(assignments, *(of_release(n, "0.4.0") for n in (1, 2, 3)), web, backend_of(web, 1))
+    observe(assignments, updated(web, 3, "web:2", 8080))
+    for release, target in (("0.3.0", 8080), ("0.4.0", 80), ("0.3.0", 8080)):
+        observe(assignments, of_release(2, release))
+        assert targets(assignments) == [target]
+    assignments.observe(node(2), removed=True)
+    assignments.flush()
+    assert targets(assignments) == [80]
 
 
 def test_an_agents_own_status_report_is_not_sent_back(assignments: Assignments) -> None:
