@@ -74,10 +74,10 @@ class Resolvers:
 
         After that, the caller can close the resolver's sockets.
         """
-        self._here.hide(sandbox_id)
         resolver = self.served.pop(sandbox_id, None)
         if resolver is not None:
             await resolver.stop()
+        self._here.hide(sandbox_id)  # last, so that `serve` can follow without a gap
 
     async def close(self) -> None:
         await asyncio.gather(*(item.stop() for item in self.served.values()))

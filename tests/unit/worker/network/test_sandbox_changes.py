@@ -296,3 +296,22 @@ async def test_sandboxes_can_be_listed_while_one_is_added(
         listing = node.attachments._specs()
         await node.open_sandbox(SandboxSpec(id="d"))
         assert [spec.id for spec in listing] == ["c"]
+
+
+async def test_a_container_keeps_its_name_while_it_gets_another_network(
+    tmp_path: Path, kernel: FakeKernel, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running_node(kernel, tmp_path, joins=False) as node:
+        for item in (ONE, TWO):
+            await node.create(NetworkSpec(name=item.network_name), item.network_id)
+        await node.open_sandbox(SandboxSpec(id="c", name="db", attachments=(ONE,)))
+        resolver, found = node._resolvers.served["c"], []
+        stop = resolver.stop
+
+        async def look_up_and_stop() -> None:
+            found.extend(node.local.names.named(ONE.network_id, "db"))
+            await stop()
+
+        monkeypatch.setattr(resolver, "stop", look_up_and_stop)
+        await node.reconnect("c", (ONE, TWO))
+        assert found
