@@ -321,7 +321,8 @@ class NetMachine(Machine):
     def _balanced(self, box: str, service: Service, networks: list[str]) -> Facts:
         """Return the expected virtual IPs and DNS names of a service in a sandbox.
 
-        If the service is on several networks of the sandbox, its names are those of the first one.
+        If the service is on several networks of the sandbox, its names are those of the first one
+        where it has an active task, or else of the first one.
         """
         facts: Facts = set()
         name = service.spec.name
@@ -330,7 +331,8 @@ class NetMachine(Machine):
             for vip in service.endpoint.virtual_ips
             if ":" not in vip.addr
         }
-        for network_id in reversed(networks):
+        ranked = sorted(networks, key=lambda id: not self.world.active(service.id, id))
+        for network_id in reversed(ranked):
             active = sorted(self.world.active(service.id, network_id))
             families = list(zip(*(both(network_id, at) for at in active), strict=True))
             vip = vips.get(network_id)

@@ -314,6 +314,9 @@ class Table:
         members = self._members.get((network_id, service_id), {}).values()
         return [item for item in members if item.active]
 
+    def is_served(self, network_id: str, service_id: str) -> bool:
+        return any(item.active for item in self._members.get((network_id, service_id), {}).values())
+
     def active(self, network_id: str, service_id: str) -> list[str]:
         """Return the addresses of a service's active tasks on a network, always in the same order.
 

@@ -43,6 +43,7 @@ class Directory(Protocol):
     def at(self, network_id: str, address: str) -> list[NetworkItem]: ...
     def service(self, service_id: str) -> ServiceEntry | None: ...
     def active(self, network_id: str, service_id: str) -> list[str]: ...
+    def is_served(self, network_id: str, service_id: str) -> bool: ...
 
 
 class Answer(NamedTuple):
@@ -103,7 +104,7 @@ def lookup(table: Directory, scopes: Sequence[Scope], name: str) -> Found | None
         matches = _in_stacks(matches, _own_stacks(table, scopes)) or matches
     found = None
     for match in matches:
-        found = _found(table, match)
+        found = _found(table, _where_served(table, match, matches) if len(matches) > 1 else match)
         if found.exists:
             break
     return found
@@ -123,6 +124,18 @@ def _match(table: Directory, network_id: str, name: str) -> _Match:
         if services := [item for item in named if isinstance(item, ServiceEntry)]:
             return _Match(network_id, services, tasks=True)
     return _Match(network_id, table.named(network_id, name))
+
+
+def _where_served(table: Directory, match: _Match, matches: Sequence[_Match]) -> _Match:
+    """Return the first of `matches` where the services of `match` have a task, or else `match`.
+
+    An update gives a service its name on a new network before it has a task there.
+    """
+    ids = [item.service_id for item in match.items if isinstance(item, ServiceEntry)]
+    for other in matches:
+        if other.items == match.items and any(table.is_served(other.network_id, id) for id in ids):
+            return other
+    return match
 
 
 def _stacks(item: NetworkItem | None) -> set[str]:

@@ -270,6 +270,9 @@ class Directory:
     def service(self, service_id: str) -> ServiceEntry | None:
         return self._cluster.service(service_id)
 
+    def is_served(self, network_id: str, service_id: str) -> bool:
+        return self._table(network_id).is_served(network_id, service_id)
+
     def active(self, network_id: str, service_id: str) -> list[str]:
         self._on_listed(service_id)
         return self._table(network_id).active(network_id, service_id)

@@ -216,3 +216,21 @@ def test_an_alias_does_not_hide_the_zone_of_a_public_name(table: Table, kind: in
     table.apply(NetworkChange(puts=(proxy,)))
     assert ask(table, [BLUE], "shop.test", kind) is None
     assert ask(table, [BLUE], "shop.test", AAAA) == ask(table, [BLUE], "proxy", kind) == []
+
+
+def test_a_service_is_found_on_its_new_network_only_when_it_serves_there(table: Table) -> None:
+    web = ServiceEntry(service_id="a", name="Web", vips={"blue": "10.0.1.2", "red": "10.0.2.2"})
+    table.apply(NetworkChange(puts=(web, task("web.3", "10.0.2.7", "red", False, "a"))))
+    assert ask(table, [RED, BLUE], "web") == ["10.0.1.2"]
+    assert ask(table, [RED, BLUE], "tasks.web") == ["10.0.1.5"]
+    assert ask(table, [RED, BLUE], "web.red") == ["10.0.2.2"]
+    table.apply(NetworkChange(puts=(task("web.3", "10.0.2.7", "red", True, "a"),)))
+    assert ask(table, [RED, BLUE], "web") == ["10.0.2.2"]
+
+
+def test_a_service_without_tasks_does_not_lose_its_name_to_another(table: Table) -> None:
+    idle = ServiceEntry(
+        service_id="c", name="c", vips={"red": "10.0.2.2"}, aliases={"red": ("web",)}
+    )
+    table.apply(NetworkChange(puts=(idle,)))
+    assert ask(table, [RED, BLUE], "web") == ["10.0.2.2"]
