@@ -155,9 +155,10 @@ def relay_terminal(
                     output.feed(data or b"")
 
 
-def exit_code(found: dict[str, Any], *, has_left: bool) -> int:
+def exit_code(found: dict[str, Any], received: int = 0, *, has_left: bool) -> int:
     """Return the exit code in the details of an exec whose output has ended. Raises CliError.
 
+    `received`: the bytes of output that have arrived.
     `has_left`: the user has detached, so the command is meant to go on.
     """
     if found["ExitCode"] is None and not has_left:
@@ -165,7 +166,13 @@ def exit_code(found: dict[str, Any], *, has_left: bool) -> int:
             "the connection ended before the command did: its exit code is not known, and it may "
             "still run"
         )
-    return int(found["ExitCode"] or 0)
+    code, size = int(found["ExitCode"] or 0), found.get("OutputBytes", 0)
+    if received < size and not has_left:
+        raise CliError(
+            f"the output is incomplete: the connection ended after {received:,} of {size:,} bytes; "
+            f"the command itself has exited with {code}"
+        )
+    return code
 
 
 def _received(raw: socket.socket) -> bytes | None:

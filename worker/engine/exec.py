@@ -338,6 +338,8 @@ class Execs:
             "ContainerID": entry.container.id,
             "DetachKeys": config.detach_keys,
             "Pid": entry.pid,
+            # Docker lacks this. A client cannot tell a broken connection from the output's end.
+            "OutputBytes": entry.pipes.output_bytes if entry.pipes is not None else 0,
         }
 
     def _publish(self, entry: Exec, action: str, extra: dict[str, str] | None = None) -> None:

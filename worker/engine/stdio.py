@@ -29,6 +29,7 @@ class Pipes:
         """
         self._outputs = dict(outputs)
         self._stdin = stdin
+        self.output_bytes = 0  # including those that were dropped for a disconnected client
         # When to stop waiting for output, as a time of the event loop's clock.
         self._until: float | None = None
         # For each pipe: how many of the bytes from before the process's end are still unread.
@@ -86,6 +87,7 @@ class Pipes:
             most = min(most, self._unread[fd])
         try:
             data = os.read(fd, most)
+            self.output_bytes += len(data)
             self._unread[fd] = max(self._unread.get(fd, 0) - len(data), 0)
             return data
         except BlockingIOError:

@@ -9,7 +9,14 @@ import click
 
 from cli.commands.lazy import LazyCommands
 from cli.daemon.client import Client
-from cli.daemon.terminal import detach_option, exit_code, follow_size, raw_terminal, relay_terminal
+from cli.daemon.terminal import (
+    Output,
+    detach_option,
+    exit_code,
+    follow_size,
+    raw_terminal,
+    relay_terminal,
+)
 from cli.flags import types
 from cli.flags.exec_options import exec_options
 from cli.flags.resolve_image import short_image
@@ -190,9 +197,12 @@ def run_in(
     raw, started = client.hijack(f"/exec/{exec_id}/start", {"Detach": False, "Tty": tty})
     if tty and sys.stdout.isatty():
         follow_size(client, f"/exec/{exec_id}/resize")
+    output = Output(tty)
     with contextlib.closing(raw), raw_terminal(tty and interactive):
-        has_left = relay_terminal(raw, started, stdin=interactive, is_tty=tty, keys=keys)
-    return exit_code(client.get(f"/exec/{exec_id}/json"), has_left=has_left)
+        has_left = relay_terminal(
+            raw, started, stdin=interactive, is_tty=tty, keys=keys, output=output
+        )
+    return exit_code(client.get(f"/exec/{exec_id}/json"), output.size, has_left=has_left)
 
 
 @container.command("rm")

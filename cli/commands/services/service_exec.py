@@ -89,10 +89,4 @@ def _exit_code(client: Client, id: str, received: int, *, has_left: bool) -> int
     found = client.get(f"/shoal/exec/{id}/json")
     if found["Error"]:
         raise CliError(found["Error"])
-    code, size = exit_code(found, has_left=has_left), found.get("OutputBytes", 0)
-    if received < size and not has_left:
-        raise CliError(
-            f"the output is incomplete: the connection ended after {received:,} of {size:,} bytes; "
-            f"the command itself has exited with {code}"
-        )
-    return code
+    return exit_code(found, received, has_left=has_left)

@@ -114,8 +114,9 @@ def test_output_that_ends_within_a_frame_is_an_error() -> None:
 @pytest.mark.parametrize(
     ("told", "code"), [({"OutputBytes": 9}, 1), ({"OutputBytes": 4}, 0), ({}, 0)]
 )
-def test_service_exec_fails_if_its_output_ends_early_between_frames(
-    monkeypatch: pytest.MonkeyPatch, told: dict[str, int], code: int
+@pytest.mark.parametrize("kind", ["service", "container"])
+def test_exec_fails_if_its_output_ends_early_between_frames(
+    monkeypatch: pytest.MonkeyPatch, kind: str, told: dict[str, int], code: int
 ) -> None:
     ours, theirs = socket.socketpair()
     theirs.close()
@@ -123,5 +124,5 @@ def test_service_exec_fails_if_its_output_ends_early_between_frames(
         Client, "call", lambda *_, **__: {"Id": "x", "ExitCode": 0, "Error": ""} | told
     )
     monkeypatch.setattr(Client, "hijack", lambda *_: (ours, b"\1\0\0\0\0\0\0\4dump"))
-    said = CliRunner().invoke(shoal, ["-H", "unix:///none", "service", "exec", "db", "pg_dump"])
+    said = CliRunner().invoke(shoal, ["-H", "unix:///none", kind, "exec", "db", "pg_dump"])
     assert (said.stdout, said.exit_code) == ("dump", code)

@@ -1,5 +1,6 @@
 """Tests how the engine starts further processes in a container."""
 
+import os
 import threading
 from pathlib import Path
 
@@ -49,3 +50,25 @@ async def test_the_exit_code_of_a_long_exec_outlasts_those_of_many_short_ones(
     execs.create(container, config, visible=False)
     await engine.close()
     assert execs.inspect(dump)["ExitCode"] == 3
+
+
+async def test_inspect_counts_the_output_of_both_streams(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    engine = fake_engine(tmp_path, Kept(), monkeypatch)
+    await engine.open()
+    container = engine.find(await engine.create(ContainerCreate(image="img")))
+    await engine.start(container.id)
+
+    async def run(_: object, fds: tuple[int, ...]) -> None:
+        os.write(fds[1], b"dump")
+        os.write(fds[2], b"ok")
+
+    monkeypatch.setattr(engine.execs, "_ask", run)
+    config = ExecConfig(cmd=("dump",), attach_stdout=True, attach_stderr=True)
+    id = engine.execs.create(container, config)
+    pipes = await engine.execs.start(id)
+    assert pipes is not None
+    assert [await pipes.read() for _ in range(3)] == [(1, b"dump"), (2, b"ok"), None]
+    await engine.close()
+    assert engine.execs.inspect(id)["OutputBytes"] == 6
