@@ -23,6 +23,7 @@ from node.api.server.params import Filters
 from node.api.server.route import Route, json_response
 from node.listeners.leader_proxy import FORWARDED_HEADER
 from worker.builder.build_service import Cached
+from worker.engine.model.container import BUILD
 from worker.images.store.image import Image
 from worker.volumes.api_view import ANONYMOUS, warnings
 
@@ -51,7 +52,8 @@ class PruneRoutes:
         until = _until(wanted, self._daemon.clock.now())
         gone, freed, needs = [], 0, self._daemon.task_needs()
         for container in engine.list(all=True):
-            if needs.has_task(container.task):
+            is_busy = container.owner == BUILD or container.restarted_by_user
+            if is_busy or needs.has_task(container.task):
                 continue
             old = until is None or container.record.created_at < until
             labels = container.config.labels or {}

@@ -29,6 +29,7 @@ from node.api.system.prune import PruneRoutes
 from node.listeners.leader_proxy import FORWARDED_HEADER
 from worker.builder.build_service import Cached
 from worker.engine.events import EventBus
+from worker.engine.model.container import BUILD
 from worker.task_needs import TaskNeeds, needs_of
 from worker.volumes.api_view import ANONYMOUS
 
@@ -249,12 +250,15 @@ async def test_pruning_keeps_what_a_task_needs_that_does_not_run_yet(kind, gone)
 
     def named(*names, **fields):
         plain = SimpleNamespace(labels={})
+        fields = {"owner": fields.get("task"), "restarted_by_user": False} | fields
         return [SimpleNamespace(id=name, name=name, config=plain, **fields) for name in names]
 
     containers = [
         *named("waits", task="t", state="created"),
         *named("starts after a reboot", task="t", state="exited"),
         *named("ended", task="old", state="exited"),
+        *named("becomes a layer", task="", owner=BUILD, state="exited"),
+        *named("restarts", task="", restarted_by_user=True, state="exited"),
         *named("of a user", task="", state="created"),
     ]
     volumes = [{"Name": name, "Labels": {ANONYMOUS: ""}} for name in ("d-1", "d-2")]
