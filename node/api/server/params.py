@@ -351,11 +351,11 @@ def moment(text: str, now: dt.datetime) -> dt.datetime:
         if text[-1:] in "smhdw":
             return now - dt.timedelta(microseconds=docker_values.duration(text) / 1000)
         found = dt.datetime.fromisoformat(text)
+        return found if found.tzinfo else found.astimezone()  # local time, as in Docker
     except (Invalid, ValueError, OverflowError, OSError):
         raise Invalid(
             f"until = {text[:80]!r} is not a time: write 24h, or 2024-01-31T00:00:00Z"
         ) from None
-    return found if found.tzinfo else found.replace(tzinfo=dt.UTC)
 
 
 def version(request: web.Request) -> int:

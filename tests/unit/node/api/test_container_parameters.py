@@ -1,6 +1,7 @@
 """Tests how values in container requests are read: detach keys, times, updates, columns of ps."""
 
 import datetime as dt
+import time
 from types import SimpleNamespace
 from typing import Any
 
@@ -57,7 +58,7 @@ def test_the_detach_sequence_is_found_in_the_input(
         ("24h", NOW - dt.timedelta(days=1)),
         ("1h30m", NOW - dt.timedelta(minutes=90)),
         ("1714521600", dt.datetime(2024, 5, 1, tzinfo=dt.UTC)),
-        ("2024-05-01", dt.datetime(2024, 5, 1, tzinfo=dt.UTC)),
+        ("2024-05-01", dt.datetime(2024, 5, 1).astimezone()),
         ("2024-05-01T01:00:00+01:00", dt.datetime(2024, 5, 1, tzinfo=dt.UTC)),
     ],
 )
@@ -129,3 +130,12 @@ def test_a_commit_adds_variables_and_labels_to_those_of_the_container() -> None:
     box: Any = SimpleNamespace(config=ContainerConfig(env=("PATH=/x", "A=1"), labels={"a": "1"}))
     found = image_settings(box, ContainerConfig(env=("A=2",), labels={"b": "2"}))
     assert found == {"Env": ["A=2", "PATH=/x"], "Labels": {"a": "1", "b": "2"}}
+
+
+def test_a_time_without_a_zone_is_local_time() -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("TZ", "JST-9")
+        time.tzset()
+        found = params.moment("2024-05-01T21:00:00", NOW)
+    time.tzset()
+    assert found == NOW
