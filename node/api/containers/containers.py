@@ -309,8 +309,10 @@ class ContainerRoutes:
 
 async def sizes(daemon: Backend, container: Container) -> dict[str, int]:
     """Return the size of a container's changed files, without and with the size of its image."""
-    own = await daemon.engine.files.size(container.id)
-    return {"SizeRw": own, "SizeRootFs": own + daemon.images.get(container.image_id).size}
+    own = total = await daemon.engine.files.size(container.id)
+    with contextlib.suppress(NotFound, Invalid):  # a corrupt container may have no image
+        total += daemon.images.get(container.image_id).size
+    return {"SizeRw": own, "SizeRootFs": total}
 
 
 def size(request: web.Request) -> tuple[int, int]:

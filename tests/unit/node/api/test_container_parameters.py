@@ -4,13 +4,15 @@ import datetime as dt
 import time
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from common.docker import detach_keys
-from common.errors import Invalid
+from common.errors import Invalid, NotFound
 from common.model.container import ContainerConfig, HostConfig, RestartPolicy
 from node.api.containers.archive import image_settings
+from node.api.containers.containers import sizes
 from node.api.server import params
 from worker.engine import stats
 from worker.engine.config import devices
@@ -139,3 +141,10 @@ def test_a_time_without_a_zone_is_local_time() -> None:
         found = params.moment("2024-05-01T21:00:00", NOW)
     time.tzset()
     assert found == NOW
+
+
+async def test_a_container_whose_image_is_lost_has_a_size() -> None:
+    daemon = Mock()
+    daemon.engine.files.size = AsyncMock(return_value=7)
+    daemon.images.get.side_effect = NotFound("No such image")
+    assert await sizes(daemon, Mock()) == {"SizeRw": 7, "SizeRootFs": 7}
