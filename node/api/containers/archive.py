@@ -182,6 +182,8 @@ def image_settings(container: Container, own: ContainerConfig | None) -> dict[st
         sent[name] = (known.get(name) or {}) | (sent.get(name) or {})
     if own is not None and own.env:
         sent["Env"] = list(environment(container.config.env or (), own.env))
+    if sent.get("Entrypoint"):  # the container's command was meant for another program
+        known.pop("Cmd", None)
     chosen = {name: sent.get(name) or known.get(name) for name in names}
     return {name: value for name, value in chosen.items() if value}
 

@@ -148,3 +148,8 @@ async def test_a_container_whose_image_is_lost_has_a_size() -> None:
     daemon.engine.files.size = AsyncMock(return_value=7)
     daemon.images.get.side_effect = NotFound("No such image")
     assert await sizes(daemon, Mock()) == {"SizeRw": 7, "SizeRootFs": 7}
+
+
+def test_a_commit_with_an_entrypoint_does_not_inherit_the_command() -> None:
+    box: Any = SimpleNamespace(config=ContainerConfig(cmd=("sleep", "9")))
+    assert list(image_settings(box, ContainerConfig(entrypoint=("app",)))) == ["Entrypoint"]
