@@ -8,7 +8,7 @@ from common.model.service import Service
 from common.model.task import Task
 from common.model.volume import VolumeRecord, is_path
 from manager.scheduler.nodeinfo import NodeInfo, spec_key
-from manager.scheduler.nodeset import NodeSet
+from manager.scheduler.nodeset import NodeSet, is_ready
 from manager.scheduler.placement import place
 from manager.specs import constraint, defaults, local_volumes
 from manager.specs.local_volumes import HOME
@@ -46,7 +46,7 @@ def place_with_data(
     if not reason and not (_is_rebalanced(tx, task) and sharing.policy(tx, service) != HOME):
         unfit = _unfit(tx, service, task, found, [record for record, _ in tracked]) | twins
         node_id, reason = _place_at_home(tx, nodes, service, task, found, unfit, now)
-    if not node_id and _may_leave(tx, service, task, found, reason):
+    if not node_id and _may_leave(tx, nodes, service, task, found, reason):
         node_id, reason = _place_elsewhere(tx, nodes, task, found, twins, now)
     if (node := tx.get(Node, node_id)) is not None:
         changes.note_task(tx, service, task, node, found)
@@ -120,7 +120,7 @@ def _place_at_home(
 
 
 def _may_leave(
-    view: View, service: Service, task: Task, found: list[Location], reason: str
+    view: View, nodes: NodeSet, service: Service, task: Task, found: list[Location], reason: str
 ) -> bool:
     """Whether `task` may run away from its home, which cannot take it now for `reason`."""
     ids = {location.node_id for location in found if location.node_id}
@@ -138,12 +138,15 @@ def _may_leave(
         return False  # the leader is new
     if len(ids) != 1 or _is_rebalanced(view, task) or obstacle(view, min(ids), task.spec):
         return True
+    # `reason` comes from `nodes`, which may lag behind `view`. The unread event brings a retry.
+    if not any(info.node is not None and is_ready(info.node) for info in _infos(nodes, ids)):
+        return False
     # What the home lacks may be held by the task before this one, which stops first.
     before = view.find(Task, slot=(service.id, task.slot))
     starts_first = defaults.update_rules(service.spec.update_config).start_first
     return lack_something(reason) or not any(
         other.node_id in ids
-        and other.status.state.on_node
+        and (other.status.state.on_node or nodes.has_task(other.id))
         and not (starts_first and other.desired_state.to_run)
         for other in before
     )

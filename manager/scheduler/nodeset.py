@@ -216,6 +216,10 @@ class NodeSet:
             self._enter(task.id, entry)
         return old is not None
 
+    def has_task(self, task_id: str) -> bool:
+        """Whether the task still has its resources, according to the events so far."""
+        return task_id in self._entries
+
     def changed_since(self, changes: int) -> list[str] | None:
         """Return the ids of the nodes that have changed since `self.changes` was `changes`.
 

@@ -11,8 +11,9 @@ from msgspec.structs import replace
 
 from common.ids import Ids
 from common.model.base import Object
+from common.model.mounts import Mount
 from common.model.node import NodeState
-from common.model.task import Task, TaskState
+from common.model.task import ContainerSpec, Task, TaskState
 from manager import leader_loops
 from manager.control.chunked import finish
 from manager.scheduler.nodeset import NodeSet
@@ -128,3 +129,27 @@ async def test_a_new_scheduler_assigns_no_tasks_before_all_data_is_read() -> Non
 
 def state_of(object: Object) -> TaskState | None:
     return object.status.state if isinstance(object, Task) else None
+
+
+@pytest.mark.parametrize("unread", ["the home has connected", "the old task has ended"])
+async def test_a_task_does_not_leave_its_volume_because_of_an_unread_event(unread: str) -> None:
+    store, scheduler = memory_store(), Scheduler()
+    loops = Loops(store, scheduler)
+    data = ContainerSpec(image="db:1", mounts=(Mount(type="volume", source="d", target="/d"),))
+    labels = {"shoal.volumes": "anywhere"}
+    db = build.service("db", container_spec=data, memory=6 * build.GIB, labels=labels)
+
+    async def put(*objects: Object) -> None:
+        await store.update(lambda tx: [tx.put(one) for one in objects])
+
+    await put(build.cluster(), build.node("home"), db, build.task(db, state=S.PENDING))
+    await loops.settle()
+    ended = build.task(db, node="home", state=S.SHUTDOWN, desired=S.SHUTDOWN)
+    if unread == "the home has connected":
+        await put(ended, build.node("home", state=NodeState.UNKNOWN))
+    await put(build.node("other"), build.task(db, id="new", state=S.PENDING))
+    finish(scheduler.restore(store.view()))
+    await put(ended, build.node("home"))
+    await store.update(lambda tx: scheduler.reconcile(tx, LoopClock().now()))
+    await loops.settle()
+    assert [task.node_id for task in store.view().find(Task)] == ["home", "home"]
