@@ -2,20 +2,21 @@
 
 import re
 
+TOO_SMALL = "too little even without other tasks"
 _LACKS = re.compile(
     r"missing plugin on|service_rights does not allow|missing network configuration on"
     r"|unsupported platform on|no WireGuard in the kernel|release too old for"
     r"|volume \S+ (does not exist|has no member|is being deleted|is not created|has availability)"
+    r"|\d+ nodes? not available|scheduling constraints not satisfied on"
+    rf"|insufficient resources on .*{TOO_SMALL}"
 )
-_NO_CANDIDATES = re.compile(r"\d+ nodes? not available|scheduling constraints not satisfied on")
 
 
 def lack_something(error: str) -> bool:
-    """Whether the scheduler's `error` says that each candidate node lacks something for the spec.
+    """Whether the scheduler's `error` says that each node lacks something for the spec.
 
     It does not help to stop another task then.
     """
     # After the parentheses, there may be notes about local volumes.
     reasons = error.removeprefix("no suitable node (").rpartition(")")[0].split("; ")
-    others = [reason for reason in reasons if not _NO_CANDIDATES.match(reason)]
-    return bool(others) and all(map(_LACKS.match, others))
+    return all(map(_LACKS.match, reasons))

@@ -282,7 +282,7 @@ SITUATIONS = {
     "no room at the home of its volume": (
         [f"{WEB} {DATA} web:1", "service update --reserve-cpu 5 web"],
         "available: 4 of 4 on m1 | its files are on m1",
-        1,
+        2,
     ),
     "global service without attempts": (
         [

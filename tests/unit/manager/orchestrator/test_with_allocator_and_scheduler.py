@@ -216,3 +216,24 @@ async def test_each_attempt_of_an_update_waits_while_the_old_task_serves(full_wo
     await until(full_world.store, tried, "three attempts")
     assert set(wanted.values()) == {TaskState.READY}
     assert full_world.images(web) == ["web:1"]
+
+
+@pytest.mark.parametrize(
+    ("node", "memory", "availability"),
+    [
+        ("mistyped", 6, Availability.ACTIVE),
+        ("n1", 60, Availability.ACTIVE),
+        ("n1", 6, Availability.PAUSE),
+    ],
+)
+async def test_stop_first_keeps_the_old_task_if_even_empty_nodes_would_refuse_the_new(
+    full_world: World, node: str, memory: int, availability: Availability
+) -> None:
+    web = await full_world.create(constraints=["node.id==n1"], memory=6 * build.GIB)
+    await full_world.all_running(web, 1)
+    await full_world.node("n1", availability=availability)
+    new = build.task_spec(constraints=[f"node.id=={node}"], memory=memory * build.GIB)
+    task = {"placement": new.placement, "resources": new.resources}
+    await full_world.update(web, image="web:2", task=task)
+    await full_world.state(web, "paused")
+    assert full_world.images(web) == ["web:1"]

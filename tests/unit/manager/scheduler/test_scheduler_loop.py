@@ -323,7 +323,7 @@ async def test_a_task_waits_for_a_node_with_enough_memory(world: World) -> None:
     await world.run(web)
     assert world.why(web) == (
         "no suitable node (insufficient resources on 3 nodes: 16 GiB of memory asked, "
-        "at most 8 GiB free)"
+        "at most 8 GiB free, too little even without other tasks)"
     )
     await world.put(build.node("big", memory=32 * GIB))
     assert world.where(web) == "big"
@@ -602,13 +602,13 @@ async def test_the_reason_for_waiting_says_how_many_nodes_each_filter_excludes(
     await world.put(
         build.node("other", memory=99 * GIB),
         build.node("drained", availability=Availability.DRAIN),
-        *nodes(3),
+        *(build.node(f"n{number}", labels={"disk": "ssd"}) for number in range(3)),
     )
     await world.run(web)
     assert world.why(web) == (
         "no suitable node (insufficient resources on 3 nodes: 9 GiB of memory asked, at most "
-        "8 GiB free; 1 node not available for new tasks; scheduling constraints not satisfied on "
-        "1 node: node.labels.disk==ssd)"
+        "8 GiB free, too little even without other tasks; 1 node not available for new tasks; "
+        "scheduling constraints not satisfied on 1 node: node.labels.disk==ssd)"
     )
 
 
