@@ -192,7 +192,7 @@ def _max_replicas(task: Task) -> Filter | None:
     service_id = task.service_id
     return Filter(
         Need.MAX_REPLICAS,
-        lambda info, node: info.active_of.get(service_id, 0) < most,
+        lambda info, node: info.active_of.get(service_id, 0) + info.replaced < most,
         "max replicas per node limit exceeded on {}",
     )
 

@@ -40,6 +40,7 @@ class NodeInfo:
         self.active = 0  # number of tasks that should run
         # Service id -> how many tasks of the service should run on this node
         self.active_of: dict[str, int] = {}
+        self.replaced = 0  # tasks that `NodeSet.replacing` has taken out of these two counts
         self.held = 0  # number of tasks on the node, including those that should stop
         self._failures: dict[SpecKey, deque[dt.datetime]] = {}
 

@@ -5,6 +5,7 @@ an even spread, only tasks that should run are counted. Ready nodes are sorted b
 tasks and their load, so the emptiest ones are found without checking all nodes.
 """
 
+import contextlib
 import datetime as dt
 import itertools
 from collections import deque
@@ -73,6 +74,8 @@ class NodeSet:
         self._last: tuple[Task, TaskResources] | None = None
         self._affinities = Affinities()
         self._names: dict[str, str] = {}  # service id -> service name
+        # Service id -> id of a task that an update is replacing -> id of the new task
+        self._successors: dict[str, dict[str, str]] = {}
         self._census = ZoneCounts(self._touch)
         # The cluster volumes, with the tasks that use them. `Scheduler` updates this object;
         # `NodeSet` does not.
@@ -260,6 +263,38 @@ class NodeSet:
         if task_id not in self._entries:
             self._enter(task_id, _Entry(node_id, need, True))
 
+    @contextlib.contextmanager
+    def replacing(self, service_id: str, successors: Mapping[str, str]) -> Iterator[None]:
+        """Rank nodes without the tasks that are being replaced, while new ones are placed.
+
+        `successors` maps ids of old tasks to those of the new ones. An old task runs until the new
+        one is prepared, so it still counts for all filters. If it counted for the spread, too, its
+        node would be left empty. Earlier replacements that are still under way are included.
+        """
+        earlier = self._successors.pop(service_id, {})
+        pairs = {old: new for old, new in earlier.items() if self._is_active(new)} | {**successors}
+        pairs = {old: new for old, new in pairs.items() if self._is_active(old)}
+        self._successors[service_id] = pairs
+        placing = self.placing(service_id)
+        for rule in (*placing.must, *placing.should):
+            self.tasks_by_zone(rule)  # the first count of a zone needs the true numbers
+        infos = [self._infos[self._entries[old].node_id] for old in pairs]
+
+        def count(sign: int) -> None:
+            for info in infos:
+                info.count_active(service_id, sign)
+                info.replaced -= sign
+                self._touch(info.id)
+
+        count(-1)
+        try:
+            yield
+        finally:
+            count(1)
+
+    def _is_active(self, task_id: str) -> bool:
+        return (entry := self._entries.get(task_id)) is not None and entry.active
+
     def claim(self, task_id: str) -> tuple[generic_resources.GenericResource, ...]:
         """Choose generic resources for a task that was just placed on a node."""
         entry = self._entries[task_id]
@@ -314,6 +349,7 @@ class NodeSet:
 
     def forget_service(self, service_id: str) -> None:
         self._names.pop(service_id, None)
+        self._successors.pop(service_id, None)
         self._affinities.remove(service_id)
         self._census.forget(service_id)
         for info in self._infos.values():

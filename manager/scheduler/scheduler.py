@@ -254,7 +254,7 @@ class Scheduler:
         if tasks[0].node_id:
             placed = {task.id: task.node_id for task in tasks if not check(self._nodes, task)}
         else:
-            placed, _ = place(self._nodes, tasks, now, self._choices)
+            placed, _ = self._choose(tx, tasks, now, self._choices)
         status, found = _assigned(now), {}
         claims = bool(self._nodes.demand(tasks[0]).amount.generic)
         for task in tasks:
@@ -271,6 +271,22 @@ class Scheduler:
                 task, node_id=id, status=status, assigned_generic_resources=claimed
             )
         return found
+
+    def _choose(
+        self, view: View, tasks: list[Task], now: dt.datetime, choices: NodeOrderCache | None
+    ) -> tuple[dict[str, str], str]:
+        """Call `place`, so that the service is spread evenly once the old tasks have stopped."""
+        # Runs of a job do not replace each other, and a task that should move repels its successor.
+        successors = {
+            old.id: task.id
+            for task in tasks
+            for old in view.find(Task, slot=(task.service_id, task.slot))
+            if old.node_id and old.desired_state <= TaskState.RUNNING and not old.leaving
+        }
+        if not successors:
+            return place(self._nodes, tasks, now, choices)
+        with self._nodes.replacing(tasks[0].service_id, successors):
+            return place(self._nodes, tasks, now, choices)
 
     def _node(self, id: str) -> Node | None:
         info = self._nodes.get(id)
@@ -315,7 +331,7 @@ class Scheduler:
         has_volumes = bool(mounts(tasks[0].spec))
         # The stored node orders do not consider volumes.
         choices = None if has_volumes else self._choices
-        placed, reason = place(self._nodes, tasks, now, choices)
+        placed, reason = self._choose(tx, tasks, now, choices)
         takes = has_volumes or bool(self._nodes.demand(tasks[0]).amount.generic)
         status = _assigned(now)
         for task in tasks:
