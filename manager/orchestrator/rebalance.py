@@ -146,6 +146,14 @@ class Rebalancer:
             self._queue = {service.id: None for service in tx.find(Service)}
         while self._moved and not now - MINUTE < self._moved[0] <= now:
             self._moved.popleft()
+        nodes, marked = self._nodes(), list[Task]()
+        try:
+            self._check_queue(tx, marked, now)
+        finally:
+            for task in marked:
+                nodes.put_task(task)
+
+    def _check_queue(self, tx: Tx, marked: list[Task], now: dt.datetime) -> None:
         for id in list(self._queue)[:SERVICES_PER_PASS]:
             if tx.is_full:
                 break  # the next pass continues with this service
@@ -156,10 +164,13 @@ class Rebalancer:
             del self._queue[id]
             service = tx.get(Service, id)
             if service is not None and is_movable(service) and not is_busy(service):
-                self._move(tx, service, left, now)
+                self._move(tx, service, left, marked, now)
         self._look_at = now
 
-    def _move(self, tx: Tx, service: Service, limit: int, now: dt.datetime) -> None:
+    def _move(
+        self, tx: Tx, service: Service, limit: int, marked: list[Task], now: dt.datetime
+    ) -> None:
+        """Mark tasks, and add them to `marked`. The caller has to restore their records."""
         nodes, tasks = self._nodes(), movable_tasks(tx, service)
         if not may_gain(nodes, tasks) or sharing.stays(tx, service):
             return
@@ -168,3 +179,6 @@ class Rebalancer:
                 break  # the service is checked again after its update
             tx.put(replace(move.task, leaving=True))
             self._moved.append(now)
+            # Otherwise, each further service would find the same node empty.
+            marked.append(move.task)
+            nodes.put_task(replace(move.task, node_id=move.target))

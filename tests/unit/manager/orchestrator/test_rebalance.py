@@ -276,3 +276,13 @@ async def test_a_failed_move_can_be_tried_again(world: World) -> None:
     world.agents.fails.clear()
     await Rebalancing(world.store).service("web")
     await wait_for_counts(world, web, n1=2, n2=2, n3=2)
+
+
+async def test_the_cluster_moves_no_more_services_than_the_balance_needs(world: World) -> None:
+    for number in range(6):
+        await world.all_running(await world.create(f"web{number}", update=FAST), 1)
+    await world.node("n3", availability=Availability.ACTIVE)
+    await allow_moves(world, 6)
+    await asyncio.sleep(600)
+    assert len(world.tasks()) == 6 + 2
+    assert Counter(task.node_id for task in running(world.tasks())) == {"n1": 2, "n2": 2, "n3": 2}
