@@ -78,7 +78,8 @@ def is_busy(service: Service) -> bool:
 def movable_tasks(view: View, service: Service) -> list[Task]:
     """Return the running tasks of `service`, or [] if some of its tasks have to be replaced.
 
-    Tasks whose successors would return to the home of their volumes are left out.
+    Tasks whose successors would return to the home of their volumes are left out. All have the
+    service's spec, as their successors will: a new placement alone replaces no task.
     """
     tasks = [
         task
@@ -89,7 +90,8 @@ def movable_tasks(view: View, service: Service) -> list[Task]:
         return []
     if has_volumes(service) and sharing.policy(view, service) == HOME:
         tasks = [task for task in tasks if not sharing.with_homes(view, service, task.slot)]
-    return [task for task in tasks if task.status.state is TaskState.RUNNING]
+    spec = service.spec.task_template
+    return [replace(task, spec=spec) for task in tasks if task.status.state is TaskState.RUNNING]
 
 
 class Rebalancer:
@@ -177,7 +179,8 @@ class Rebalancer:
         for move in moves(nodes, tasks, limit):
             if tx.is_full:
                 break  # the service is checked again after its update
-            tx.put(replace(move.task, leaving=True))
+            if (stored := tx.get(Task, move.task.id)) is not None:
+                tx.put(replace(stored, leaving=True))
             self._moved.append(now)
             # Otherwise, each further service would find the same node empty.
             marked.append(move.task)

@@ -286,3 +286,20 @@ async def test_the_cluster_moves_no_more_services_than_the_balance_needs(world: 
     await asyncio.sleep(600)
     assert len(world.tasks()) == 6 + 2
     assert Counter(task.node_id for task in running(world.tasks())) == {"n1": 2, "n2": 2, "n3": 2}
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "targets"), [(["node.id!=n3"], [], ["n3"]), ([], ["node.id!=n3"], [])]
+)
+async def test_moves_follow_constraints_that_have_replaced_no_task(
+    world: World, before: list[str], after: list[str], targets: list[str]
+) -> None:
+    web = await world.create(replicas=3, constraints=before)
+    await world.all_running(web, 3)
+    await world.node("n3", availability=Availability.ACTIVE)
+    await world.update(web, task={"placement": build.task_spec(constraints=after).placement})
+    planned = await Rebalancing(world.store).service("web", dry=True)
+    assert [move.to_node for move in planned] == targets
+    await allow_moves(world, 6)
+    await asyncio.sleep(600)
+    assert len(world.tasks()) == 3 + len(targets)
