@@ -129,10 +129,12 @@ def with_start_first(spec: ServiceSpec) -> ServiceSpec:
     """
     template = spec.task_template
     mounts = template.container_spec.mounts if template.container_spec else ()
+    reserved = template.resources.reservations if template.resources else None
     if (
         extension_labels.ROUTE not in spec.labels
         or any(mount.type != "tmpfs" and not mount.read_only for mount in mounts)
         or defaults.host_ports(spec)
+        or (reserved and reserved.generic_resources)
         or (template.placement and template.placement.max_replicas)
         or spec.labels.keys() & {extension_labels.APART, extension_labels.DEVICES}
     ):

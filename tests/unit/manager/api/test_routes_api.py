@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from common.errors import Conflict, Invalid, ShoalError
+from common.generic_resources import counted
 from common.model.mounts import Mount
 from common.model.network import ENCRYPTED, Network
 from common.model.node import EngineDescription, NodeDescription
@@ -17,7 +18,7 @@ from common.model.routes import NETWORK_ID, NETWORK_NAME, PROXY
 from common.model.secret import SecretSpec
 from common.model.service import Service, ServiceSpec, UpdateConfig
 from common.model.stack import StackSpec
-from common.model.task import ContainerSpec, PortConfig
+from common.model.task import ContainerSpec, PortConfig, ResourceRequirements, Resources
 from lab.routes import certificate
 from manager.certificates.hosts import routed_hosts
 from manager.deployments import route_checks
@@ -280,6 +281,13 @@ async def test_start_first_is_the_default_unless_tasks_would_share_files(world: 
     assert [one is not None and one.order == "start-first" for one in configs] == [1, 0, 0]
     again = await world.api.stacks.deploy(StackSpec(name="s", services=wanted))
     assert {part.action for part in again} == {"keep"}
+
+
+async def test_start_first_is_no_default_if_the_old_task_has_the_gpu(world: World) -> None:
+    gpu = ResourceRequirements(reservations=Resources(generic_resources=(counted("gpu", 1),)))
+    spec = routed("s_web", "a.test:80", task=replace(build.task_spec(), resources=gpu))
+    await world.api.stacks.deploy(StackSpec(name="s", services=(spec,)))
+    assert world.api.services.get("s_web").spec.update_config is None
 
 
 async def test_a_route_that_the_proxy_lacks_is_an_error(world: World) -> None:
