@@ -107,3 +107,8 @@ def test_the_label_publish_at_accepts_addresses_and_subnets() -> None:
     for text in ("10.0.0.1/8", "eth0", ",".join(f"10.0.0.{n}" for n in range(17))):
         with pytest.raises(Invalid, match=r"label shoal.publish.at.*(write|use)"):
             extensions_of(**{"publish.at": text})
+
+
+def test_an_address_range_has_no_scope_id() -> None:
+    found = extensions_of(**{"route.trusted": "fe80::1%eth 0,fe80::%eth0/64"})
+    assert found.trusted == ("fe80::1/128", "fe80::/64")
