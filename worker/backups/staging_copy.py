@@ -89,6 +89,7 @@ class Copy:
         self._linked: dict[int, _Linked] = {}
         self._changed: set[int] = set()  # keys of linked files
         self._updated: set[int] = set()  # keys of the unsure copies that this pass has made
+        self._is_first_pass = True
         self._cold_ns = COLD_NS
         self._budget = self._largest = COLD_BUDGET  # limits for the copies of cold files
         self._unchecked = 0  # bytes since the free space was read
@@ -138,6 +139,7 @@ class Copy:
                 for directory in walk(volume, source, self._visit):
                     self._step(0)
                     pickle.dump(directory, listing)
+        self._is_first_pass = False
 
     def finish(self) -> None:
         """Create `tree`, as the last pass has seen the volumes."""
@@ -179,8 +181,13 @@ class Copy:
                 key = file_key(info)
                 if stat.S_ISDIR(info.st_mode):
                     return None
-                if key not in self._updated and not self._link(source, path, name, info):
-                    self._copy(source, info)
+                if self._is_first_pass and key in self._copied and info.st_nlink == 1:
+                    # It may have the inode of a file that was copied and then deleted. Without a
+                    # pause, no later pass corrects that, so it gets a key that no inode has.
+                    key |= len(self._copied) << 128
+                    self._copy(key, source, info)
+                elif key not in self._updated and not self._link(source, path, name, info):
+                    self._copy(key, source, info)
             finally:
                 os.close(source)
         return key
@@ -214,8 +221,8 @@ class Copy:
         self._linked[key] = _Linked.of(os.fstat(source))
         return True
 
-    def _copy(self, source: int, info: os.stat_result) -> None:
-        key, in_use = file_key(info), self._in_use
+    def _copy(self, key: int, source: int, info: os.stat_result) -> None:
+        is_mapped = file_key(info) in self._in_use.mapped
         path, is_file = f"{self._pool}/{key:x}", stat.S_ISREG(info.st_mode)
         self._step(_BLOCK)
         self._copied[key] = _UNSURE
@@ -236,11 +243,11 @@ class Copy:
                 opened.callback(os.close, content)
                 files.copy_content(content, target, info.st_size, self._step)
             attributes = files.read_attributes(source, info)
-            if key in in_use.mapped:  # with its old time, restic would take it for unchanged
+            if is_mapped:  # with its old time, restic would take it for unchanged
                 attributes = attributes._replace(mtime_ns=time.time_ns())
             files.write_attributes(target, attributes)
         # The first write through a newer mapping sets the ctime, so `mapped` misses no file.
-        if key not in in_use.mapped and info.st_ctime_ns < in_use.at_ns - SETTLED_NS:
+        if not is_mapped and info.st_ctime_ns < self._in_use.at_ns - SETTLED_NS:
             self._copied[key] = info.st_ctime_ns
         else:
             self._updated.add(key)

@@ -245,3 +245,26 @@ def test_a_tree_may_be_as_deep_as_for_a_move(tmp_path: Path) -> None:
     (tmp_path / "volume" / deep / "d").mkdir()
     with pytest.raises(Invalid, match="deeper than 500"):
         new_copy(tmp_path, "again").update(in_use())
+
+
+@pytest.mark.parametrize("age_ns", [0, 10 * staging_copy.SETTLED_NS])
+def test_files_that_have_one_inode_in_turn_keep_their_contents_without_a_pause(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, age_ns: int
+) -> None:
+    copy, volume = new_copy(tmp_path), tmp_path / "volume"
+    (volume / "later").mkdir()
+    (volume / "old").write_text("old")
+    visit, first_ns = copy._visit, (volume / "old").stat().st_ctime_ns
+
+    def visit_and_reuse(parent: int, path: str, name: str, info: os.stat_result) -> int | None:
+        key = visit(parent, path, name, info)
+        if name == "old":  # looks like a new file that has got the inode of a deleted one
+            new = (volume / "old").rename(volume / "later/new")
+            while new.read_text() != "new" or new.stat().st_ctime_ns == first_ns:
+                new.write_text("new")
+        return key
+
+    monkeypatch.setattr(copy, "_visit", visit_and_reuse)
+    copy.update(InUse(first_ns + age_ns, set(), set()))
+    copy.finish()
+    assert [(copy.tree / name).read_text() for name in ("v/old", "v/later/new")] == ["old", "new"]
