@@ -92,6 +92,14 @@ class TaskManager:
         if task.desired_state < self.task.desired_state:
             task = msgspec.structs.replace(task, desired_state=self.task.desired_state)
         self.task = task
+        is_over = task.status.state.has_ended and not self.status.state.has_ended
+        if is_over and task.desired_state.to_run:
+            # A power cut has taken the last status from the disk. A job must not run twice, but
+            # one that has already started again is not stopped halfway.
+            seen = self._executor.observe(task.id)
+            if seen is None or not seen.live:
+                self.status = task.status
+                self._stopping.set()
         self._note_desired_state()
 
     def remove(self) -> None:

@@ -166,3 +166,30 @@ async def test_a_task_that_runs_reports_a_new_address_even_with_a_closed_port() 
         engine.change(TASK.id, node_address="10.192.0.99")
         await asyncio.sleep(1)
         assert (statuses[-1].state, statuses[-1].node_address) == (TaskState.RUNNING, "10.192.0.99")
+
+
+@pytest.mark.parametrize("stored", [TaskState.READY, TaskState.RUNNING])
+async def test_a_completed_job_is_not_repeated_if_a_power_cut_took_its_last_status(stored) -> None:
+    engine, may_start = FailingEngine(), asyncio.Event()
+    job = replace(TASK, desired_state=TaskState.COMPLETE)
+    await engine.create(job)
+    engine.change(job.id, state="exited")
+    manager = TaskManager(
+        job,
+        replace(job.status, state=stored, boot_id="old"),
+        engine,
+        Slots(WORK_S),
+        LoopClock(),
+        lambda *_: None,
+        may_start=may_start,
+        fence=VolumeFence(engine, lambda _: None),
+        boot_id="new",
+    )
+    async with asyncio.TaskGroup() as group:
+        group.create_task(manager.run())
+        await manager.started()
+        manager.update(replace(job, status=replace(manager.status, state=TaskState.COMPLETE)))
+        may_start.set()
+        await asyncio.sleep(1)
+        manager.remove()
+    assert (engine.started, manager.status.state) == ([], TaskState.COMPLETE)
