@@ -138,7 +138,10 @@ class UsageHistory:
                 await asyncio.sleep(STEP_S - now % STEP_S)
                 # The timer can fire a little early, which must not count as the previous step.
                 step = int((self._clock.now().timestamp() + 1) // STEP_S)
-                self.hour.add(step, self._rates(await self._measure()))
+                try:
+                    self.hour.add(step, self._rates(await self._measure()))
+                except OSError as error:
+                    log.warning("cannot measure the CPU and memory use: %s", error)
                 if step % SAVE_STEPS == 0:
                     await run_in_thread_shielded(self._save, self.hour.pack())
         finally:

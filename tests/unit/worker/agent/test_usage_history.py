@@ -122,3 +122,13 @@ async def test_a_timer_that_fires_early_leaves_no_gap(tmp_path, monkeypatch):
     with pytest.raises(EOFError):
         await history.run()
     assert None not in history.series("").memory[-3:]
+
+
+async def test_the_history_continues_after_a_failed_measurement(tmp_path):
+    errors = [EOFError(), OSError("Too many open files")]
+
+    async def measure():
+        raise errors.pop()
+
+    with pytest.raises(EOFError):
+        await UsageHistory(measure, LoopClock(), tmp_path / "usage-history").run()
