@@ -3,8 +3,8 @@
 import asyncio
 import contextlib
 import logging
+import secrets
 import shutil
-import tempfile
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
@@ -289,11 +289,9 @@ class Builds:
         directory. The caller must not await anything between its check that the directory is unused
         and this call.
         """
-        with tempfile.TemporaryDirectory(
-            dir=self._running, ignore_cleanup_errors=True
-        ) as directory:
-            mount.rename(f"{directory}/gone")  # noqa: ASYNC240  no build may start to use it before
-            await run_in_thread_shielded(remove_tree, Path(directory))
+        gone = self._running / secrets.token_hex(8)  # a new directory would not fit on a full disk
+        mount.rename(gone)  # noqa: ASYNC240  no build may start to use it before
+        await run_in_thread_shielded(remove_tree, gone)
 
 
 class _CachedLayers:

@@ -1,5 +1,6 @@
 """Tests which files and containers of builds are removed, and how many bytes this frees."""
 
+import errno
 import os
 from pathlib import Path
 from types import SimpleNamespace
@@ -143,3 +144,15 @@ async def test_prune_keeps_a_cache_mount_that_a_build_starts_to_use(
     gone, _ = await builds.prune(lambda one: one.kind == "exec.cachemount")
     assert gone == []
     assert (tmp_path / "builds/mounts/mount-%2Froot").exists()
+
+
+async def test_prune_removes_a_cache_mount_from_a_full_disk(
+    builds: Builds, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def full(*_: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    (tmp_path / "builds/mounts/mount-a").mkdir()
+    monkeypatch.setattr(os, "mkdir", full)
+    assert await builds.prune(lambda one: one.kind == "exec.cachemount") == (["mount-a"], 0)
+    assert not list((tmp_path / "builds").glob("*/*"))
