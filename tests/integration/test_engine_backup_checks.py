@@ -21,7 +21,7 @@ pytestmark = pytest.mark.root
 WORK = """set -ex
 [ "$(cat /data/table /run/secrets/key /ro/settings /conf)$MODE$(id -u)" = oldkeyroconfx7 ]
 [ ! -e /api.sock ]; grep -q '^127.0.0.1.db$' /etc/hosts
-echo x >/data/table; echo x >/conf; touch /rw/log /data/ready; exec sleep 100
+echo x >/data/table; echo x >/conf; touch /rw/log /other/log /data/ready; exec sleep 100
 """
 
 
@@ -47,7 +47,7 @@ async def test_a_check_tries_a_copy_of_the_task(
     async with backup_node(tmp_path) as node:
         engine = node.node.engine
         data, other = await node.volume("db", table=b"old"), await node.volume("other")
-        for path in (data, data / "table", host / "conf", host / "rw"):
+        for path in (data, other, data / "table", host / "conf", host / "rw"):
             os.chown(path, 7, 7)
         await node.do(CREATE)
         wanted = (TaskVolume(name="db", snapshot=(await node.save("db")).snapshots[0]),)

@@ -61,11 +61,20 @@ def trial_of(
     )
 
 
-def copy_permissions(original: ContainerRecord, trial: ContainerRecord) -> None:
-    """Give the volumes that replace bind mounts their owner and mode. This function blocks."""
-    binds = {point.destination: point.source for point in original.mounts if point.type == "bind"}
+def copy_permissions(
+    original: ContainerRecord, trial: ContainerRecord, plain: Collection[str]
+) -> None:
+    """Give empty volumes the owner and mode of what they replace. This function blocks.
+
+    Of the original's volumes, only those in `plain` are read: others may be unmounted, or hang.
+    """
+    sources = {
+        point.destination: point.source
+        for point in original.mounts
+        if point.type == "bind" or (point.name in plain and not point.subpath)
+    }
     for point in trial.mounts:
-        if point.type == "volume" and (source := binds.get(point.destination)):
+        if point.type == "volume" and (source := sources.get(point.destination)):
             info = os.stat(source)
             os.chown(point.source, info.st_uid, info.st_gid)
             shutil.copystat(source, point.source)

@@ -61,7 +61,8 @@ async def _try(
         body = await run_in_thread_shielded(trial_of, record, scratch, volumes, host.config.run_dir)
         # The next daemon removes a container of BUILD if this one dies.
         await engine.create(body, name, owner=BUILD, files=record.files)
-        await run_in_thread_shielded(copy_permissions, record, engine.find(name).record)
+        plain = {volume.name for volume in engine.volumes.records() if volume.plain}
+        await run_in_thread_shielded(copy_permissions, record, engine.find(name).record, plain)
         if contents:
             await engine.fill(name, contents)
         await engine.start(name)
