@@ -21,6 +21,7 @@ from worker.builder.request import BuildSession
 
 TOKEN = "GIT_AUTH_TOKEN"  # name of the client's secret with a token for private repositories
 _GIT = re.compile(r"(?:git://|github\.com/)\S+|https?://[^?#\s]+\.git(?:[?#]\S*)?")
+_LOGIN = re.compile(r"^(https?://)[^/]*@([^/]*/)")
 _GITHUB = "https://github.com/"
 _KEEP_TAG = "--refmap=+refs/tags/*:refs/tags/*"  # for `git describe` in a RUN
 _SSH = ("ssh://", "git@")
@@ -147,7 +148,7 @@ async def check_out(
     """
     git = _Git(into, await environment(wanted, client) | variables(proxies))
     await git.run("init", "--quiet")
-    await git.run("remote", "add", "origin", wanted.url)
+    await git.run("remote", "add", "origin", _LOGIN.sub(r"\1\2", wanted.url))
     ref = wanted.ref or "HEAD"
     try:
         await git.run("fetch", "--quiet", "--depth=1", _KEEP_TAG, "origin", ref)
@@ -187,13 +188,18 @@ async def environment(wanted: Repository, client: BuildSession) -> dict[str, str
         "GIT_TERMINAL_PROMPT": "0",
         "LC_ALL": "C",
     }
+    config = {}  # not in the command line or in .git, where others could read the credentials
+    if found := _LOGIN.match(wanted.url):
+        config[f"url.{found[0]}.insteadOf"] = found[1] + found[2]
     if login := await git_login(wanted.url, client):
         # As in BuildKit, a token for GitHub is also for private submodules there.
         scope = _GITHUB if wanted.url.startswith(_GITHUB) else wanted.url
-        env |= {  # not in the command line, because other users could read the credentials there
-            "GIT_CONFIG_COUNT": "1",
-            "GIT_CONFIG_KEY_0": f"http.{scope}.extraHeader",
-            "GIT_CONFIG_VALUE_0": f"Authorization: {login}",
+        config[f"http.{scope}.extraHeader"] = f"Authorization: {login}"
+    for number, (key, value) in enumerate(config.items()):
+        env |= {
+            "GIT_CONFIG_COUNT": str(len(config)),
+            f"GIT_CONFIG_KEY_{number}": key,
+            f"GIT_CONFIG_VALUE_{number}": value,
         }
     return env
 

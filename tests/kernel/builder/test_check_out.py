@@ -1,6 +1,7 @@
 """Checks out git repositories for builds, from a git server on this machine."""
 
 import asyncio
+import base64
 import contextlib
 import os
 import subprocess
@@ -8,6 +9,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from aiohttp import test_utils, web
 
 from common.errors import Invalid, Unavailable
 from tests.support.ports import free_port
@@ -107,3 +109,25 @@ async def test_a_checkout_has_its_tag_and_can_be_read_by_all_users(tmp_path: Pat
     async with server.running():
         await check_out(server.at("v1").with_flags("", True), into, ClientWithLogins())
     assert ((into / ".git/refs/tags/v1").exists(), into.stat().st_mode & 0o777) == (True, 0o755)
+
+
+async def test_the_login_in_a_url_is_used_but_not_stored(tmp_path: Path) -> None:
+    (tmp_path / "repository").mkdir()
+    (into := tmp_path / "into").mkdir()
+    server = Server(tmp_path / "repository")
+    server._git("update-server-info")
+
+    async def serve(request: web.BaseRequest) -> web.StreamResponse:
+        if (
+            request.headers.get("Authorization")
+            != f"Basic {base64.b64encode(b'me:s3cret@').decode()}"
+        ):
+            return web.Response(status=401, headers={"WWW-Authenticate": 'Basic realm="git"'})
+        return web.FileResponse(server.directory / request.path.lstrip("/"))
+
+    async with test_utils.RawTestServer(serve) as http:
+        wanted = Repository(f"http://me:s3cret%40@127.0.0.1:{http.port}/.git", keep_git=True)
+        await check_out(wanted, into, ClientWithLogins())
+    assert (into / "part/file").read_text() == "2"
+    files = [path for path in (into / ".git").rglob("*") if path.is_file()]
+    assert [path.name for path in files if b"s3cret" in path.read_bytes()] == []
