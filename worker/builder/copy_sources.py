@@ -25,13 +25,14 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
     """A file or directory to copy: `path` under the directory with descriptor `root`.
 
     `only`: the pattern for the files to copy from a directory; "" for all. `packed`: whether to
-    unpack the file if it is an archive.
+    unpack the file if it is an archive. `revision`: stands for the files in the cache key.
     """
 
     root: int
     path: str
     only: str = ""
     packed: bool = False
+    revision: str = ""
 
     @property
     def name(self) -> str:
@@ -106,7 +107,7 @@ def _digest(found: Sequence[Source], do: Copy) -> str:
         try:
             with opened(source.root, source.path) as top:
                 kind, name = ("dir", "") if top.is_directory else ("file", source.name)
-                total = digest(entries(source, top, do), bool(do.stage))
+                total = source.revision or digest(entries(source, top, do), bool(do.stage))
         except FileNotFoundError:
             raise _missing(do, source.path) from None
         parts.append(f"{kind}:{digest_of(name, str(source.packed), total)}")

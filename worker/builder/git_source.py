@@ -169,6 +169,15 @@ async def check_out(
     return await run_in_thread_shielded(_part, into, wanted.directory, wanted.keep_git)
 
 
+def revision(wanted: Repository, directory: Path) -> str:
+    """Return a text that identifies a checkout with .git, or else "". This blocks.
+
+    The files cannot identify it, because those in .git differ with each checkout.
+    """
+    head = directory / ".git/HEAD"
+    return f"{wanted!r} {head.read_text()}" if head.is_file() else ""
+
+
 async def environment(wanted: Repository, client: BuildSession) -> dict[str, str]:
     """Return the environment variables for git.
 

@@ -24,7 +24,7 @@ from worker.builder import (
     run_instruction,
 )
 from worker.builder.build_state import BuildState
-from worker.builder.git_source import check_out, repository
+from worker.builder.git_source import check_out, repository, revision
 from worker.builder.http_source import download, is_url
 from worker.builder.image_state import State
 from worker.builder.remote_logins import web_login
@@ -264,17 +264,20 @@ class StageBuilder:
                     "ADD of a URL needs the role admin, because the daemon downloads from its "
                     "host's network; download the file in a RUN instruction"
                 )
-            directory, name = self._shared.workspace.new(), ""
+            directory, name, commit = self._shared.workspace.new(), "", ""
             if (wanted := repository(url)) is not None:
                 wanted = wanted.with_flags(do.checksum, do.keep_git)
                 client = self._shared.request.client
                 directory = await check_out(wanted, directory, client, proxies)
+                commit = await read_in_thread(revision, wanted, directory)
             else:
                 login = await web_login(url, self._shared.request.client)
                 name = await download(url, directory, do.checksum, target, proxies, login)
             root = os.open(directory, os.O_PATH | os.O_DIRECTORY)
             stack.callback(os.close, root)
-            found.append(copy_sources.Source(root=root, path=name, packed=do.unpack is True))
+            found.append(
+                copy_sources.Source(root=root, path=name, packed=do.unpack is True, revision=commit)
+            )
         return found
 
     async def _root(

@@ -7,14 +7,21 @@ import os
 import subprocess
 from collections.abc import AsyncIterator
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 from aiohttp import test_utils, web
 
+from common.config import Proxies
 from common.errors import Invalid, Unavailable
 from tests.support.ports import free_port
+from worker.builder.copy_sources import chosen
 from worker.builder.git_source import Repository, check_out
-from worker.builder.request import ClientWithLogins
+from worker.builder.request import ClientWithLogins, Request
+from worker.builder.stage import StageBuilder
+from worker.builder.workspace import Workspace
+from worker.dockerfile.instructions import Copy
 
 _AUTHOR = {
     f"GIT_{who}_{what}": "test" for who in ("AUTHOR", "COMMITTER") for what in ("NAME", "EMAIL")
@@ -131,3 +138,24 @@ async def test_the_login_in_a_url_is_used_but_not_stored(tmp_path: Path) -> None
     assert (into / "part/file").read_text() == "2"
     files = [path for path in (into / ".git").rglob("*") if path.is_file()]
     assert [path.name for path in files if b"s3cret" in path.read_bytes()] == []
+
+
+async def test_a_checkout_with_its_git_directory_is_cached_until_the_next_commit(
+    tmp_path: Path,
+) -> None:
+    (tmp_path / "repository").mkdir()
+    server = Server(tmp_path / "repository")
+    do = Copy((server.at().url,), "/code", add=True, keep_git=True)
+    images = SimpleNamespace(proxies=Proxies())
+    shared = SimpleNamespace(images=images, request=Request(), workspace=Workspace(tmp_path))
+    stage: Any = SimpleNamespace(_shared=shared)
+
+    async def key() -> str:
+        async with contextlib.AsyncExitStack() as stack:
+            return chosen(-1, do, await StageBuilder._downloads(stage, do, do.target, stack))[1]
+
+    async with server.running():
+        first = await key()
+        assert await key() == first
+        server._git("commit", "--allow-empty", "-m", "3")
+        assert await key() != first
