@@ -201,3 +201,14 @@ def test_a_variable_cannot_double_without_end(shoal: Docker, directory: Director
     refused = shoal.run("build", directory("FROM box:1\nARG A=ab\n" + "ARG A=$A$A\n" * 40))
     assert refused.returncode == 1
     assert "keep large values in files" in refused.stderr
+
+
+def test_mounts_behind_a_link_leave_nothing_in_the_image(
+    shoal: Docker, directory: Directory
+) -> None:
+    text = """FROM box:1
+RUN mkdir /real && ln -s /real /link
+RUN --mount=source=data,target=/link/file --mount=type=cache,target=/link/a/b touch /link/own
+RUN echo found: $(ls /real).
+"""
+    assert "found: own." in shoal("build", directory(text, data="one"))

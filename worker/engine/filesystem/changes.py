@@ -20,7 +20,7 @@ import msgspec
 
 from common.disk.disk_usage import disk_usage
 from common.errors import Invalid
-from worker.engine.filesystem.rootfs import DIRECTORY, reopen
+from worker.engine.filesystem.rootfs import DIRECTORY, open_inside, reopen, true_path
 from worker.engine.filesystem.tar_writer import MAX_DEPTH, FixedLengthReader, header, tar_stream
 from worker.engine.model.container_store import MOUNTS
 from worker.images.tar.unpack import OPAQUE, WHITEOUT
@@ -66,6 +66,7 @@ def changes(upper: Path, lower: tuple[Path, ...], mount_points: frozenset[str]) 
     """
     image = open_image(lower)
     try:
+        mount_points |= {_resolved(image, point) for point in mount_points}
         top = os.open(upper, DIRECTORY | os.O_CLOEXEC)
         try:
             return list(_Scan(mount_points).directory(top, image, ""))
@@ -73,6 +74,21 @@ def changes(upper: Path, lower: tuple[Path, ...], mount_points: frozenset[str]) 
             os.close(top)
     finally:
         os.close(image)
+
+
+def _resolved(image: int, path: str) -> str:
+    """Return `path` without the image's links to directories, such as /bin or /var/run."""
+    for above in Path(path).parents:
+        try:
+            fd = open_inside(image, str(above), os.O_PATH)
+        except OSError:
+            continue
+        try:
+            real = true_path(fd).removeprefix(true_path(image).rstrip("/"))
+        finally:
+            os.close(fd)
+        return str(Path("/", real, Path(path).relative_to(above)))
+    return path
 
 
 def open_image(lower: tuple[Path, ...]) -> int:
