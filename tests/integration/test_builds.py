@@ -212,3 +212,8 @@ RUN --mount=source=data,target=/link/file --mount=type=cache,target=/link/a/b to
 RUN echo found: $(ls /real).
 """
     assert "found: own." in shoal("build", directory(text, data="one"))
+
+
+def test_a_script_is_started_by_the_shell_of_the_stage(shoal: Docker, directory: Directory) -> None:
+    text = 'FROM box:1\nSHELL ["env", "A=1", "sh", "-c"]\nRUN <<EOF\n#!/bin/sh\necho got $A\nEOF'
+    assert "got 1" in shoal("build", directory(text))

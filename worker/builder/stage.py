@@ -367,7 +367,9 @@ class StageBuilder:
             shown_line = [*line[:-1], f"/dev/pipes/{do.heredocs[0].name}"] if script else line
             text = history_text.of_command(shown_line, arguments)
             depends = [now.get(name) for name in ("Env", "User", "WorkingDir")]
-            work = partial(self._execute, [SCRIPT] if script else line, script, mounts)
+            if script:  # a SHELL may prepare the environment, as `bash -lc` does
+                line = [*(now.get("Shell") or ()), SCRIPT]
+            work = partial(self._execute, line, script, mounts)
             await self._commit(told, text, work=work, depends=depends)
 
     async def _execute(self, line: list[str], script: str, mounts: RunMounts) -> Layer | None:
