@@ -217,3 +217,8 @@ RUN echo found: $(ls /real).
 def test_a_script_is_started_by_the_shell_of_the_stage(shoal: Docker, directory: Directory) -> None:
     text = 'FROM box:1\nSHELL ["env", "A=1", "sh", "-c"]\nRUN <<EOF\n#!/bin/sh\necho got $A\nEOF'
     assert "got 1" in shoal("build", directory(text))
+
+
+def test_the_last_mount_at_a_target_counts(shoal: Docker, directory: Directory) -> None:
+    text = "FROM box:1\nRUN --mount=type=cache,target=/m --mount=target=/m cat /m/data"
+    assert "mounted" in shoal("build", directory(text, data="mounted"))

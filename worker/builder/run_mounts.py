@@ -220,11 +220,12 @@ class RunMounts:
         which the container gets at the path SCRIPT.
         """
         bound, memory = [], {}
+        last = {one[0].options["target"]: one for one in self._mounts}  # as in BuildKit
         # Every RUN takes its cache directories in the same order. If a RUN has both a locked and a
         # shared mount of a directory, it takes the locked one first. Otherwise, two RUNs could wait
         # for each other forever.
         for mount, fd, source in sorted(
-            self._mounts, key=lambda one: (directory_name(one[0]), not _is_locked(one[0]))
+            last.values(), key=lambda one: (directory_name(one[0]), not _is_locked(one[0]))
         ):
             target, read_only = mount.options["target"], mount.is_read_only
             if mount.kind == "tmpfs":
