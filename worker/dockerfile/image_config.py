@@ -98,8 +98,6 @@ def _single(after: Config, name: str, text: str, fill: Any) -> str:
         return text
     value: str = fill(text)
     if name == "WORKDIR":
-        if not value:
-            raise ValueError("cannot normalize nothing")
         value = after["WorkingDir"] = directory(after, value)
     elif name == "USER":
         after["User"] = value

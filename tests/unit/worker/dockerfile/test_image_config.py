@@ -21,6 +21,7 @@ def settings_after(text: str, before: dict[str, Any], **variables: str) -> dict[
         ("ENV a=2 c=$x", {"Env": ["a=1", "b=1"]}, {"Env": ["a=2", "b=1", "c=X"]}),
         ("LABEL a=$x", {"Labels": {"b": "1"}}, {"Labels": {"b": "1", "a": "X"}}),
         ("WORKDIR b/../$x", {"WorkingDir": "/a"}, {"WorkingDir": "/a/X"}),
+        ("WORKDIR $unset", {"WorkingDir": "/a"}, {"WorkingDir": "/a"}),
         ("WORKDIR /c/", {"WorkingDir": "/a"}, {"WorkingDir": "/c"}),
         ("CMD echo $x", {}, {"Cmd": ["/bin/sh", "-c", "echo $x"]}),
         ("CMD a", {"Shell": ["ash"]}, {"Shell": ["ash"], "Cmd": ["ash", "a"]}),
