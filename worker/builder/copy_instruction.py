@@ -128,6 +128,8 @@ def flags(do: Copy) -> str:
 def owner_for(image: int, text: str) -> Owner:
     """Return the owner for `--chown`. Raises Invalid.
 
-    Names are looked up in the image. A single number is the id of both the user and the group.
+    Names other than root are looked up in the image. A single number is the id of both the user
+    and the group.
     """
+    text = ":".join("0" if name == "root" else name for name in text.split(":"))
     return owner_of(image, f"{text}:{text}" if text.isdecimal() else text)

@@ -525,3 +525,11 @@ def test_add_keeps_the_content_of_sparse_files(world: World) -> None:
     (world.context / "a.tar").write_bytes(head + b"data".ljust(1536, b"\0"))
     added = world.copy("ADD a.tar /")["sparse"]
     assert (added.type, added.size) == (tarfile.REGTYPE, 4100)
+
+
+@pytest.mark.parametrize(("owner", "uid"), [("root", 0), ("root:root", 0), ("7:root", 7)])
+def test_the_owner_root_needs_no_entry_in_the_image(world: World, owner: str, uid: int) -> None:
+    for name in ("passwd", "group"):
+        (world.image / "etc" / name).unlink(missing_ok=True)
+    made = world.copy(f"COPY --chown={owner} <<EOF /new\nEOF")["new"]
+    assert (made.uid, made.gid) == (uid, 0)
