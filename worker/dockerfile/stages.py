@@ -194,6 +194,12 @@ def plan_stage(dockerfile: Dockerfile, stage: Stage, scope: Scope) -> Planned:
                     f"invalid from flag value {name}: refers to current build stage",
                 )
             other = find(dockerfile, name, stage.number)
+            if other is None and find(dockerfile, name, len(dockerfile.stages)) is not None:
+                raise failure(
+                    step.line.number,
+                    f'stage "{name}" needs to be defined before the current stage: move it up, or '
+                    f"write {name}:latest for the image",
+                )
             needs |= {other.number} if other is not None else set()
     return Planned(
         stage=stage,

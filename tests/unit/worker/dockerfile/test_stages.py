@@ -50,6 +50,7 @@ def test_labels_of_a_build_request_become_the_last_steps() -> None:
         ("FROM a", "b", 'target stage "b" could not be found'),
         ("FROM ${NO}", "", r"line 1: base name \(\$\{NO\}\) should not be blank"),
         ("FROM a AS x\nCOPY --from=x b c", "", "line 2: .* refers to current build stage"),
+        ("FROM a AS x\nCOPY --from=y b c\nFROM a AS y", "x", "line 2: .* be defined before"),
         ("ARG x=${y\nFROM a", "", "line 1: failed to process"),
     ],
 )
