@@ -31,13 +31,11 @@ async def ask(mounts: Iterable[Mount], client: BuildSession) -> Secrets:
     for mount in mounts:
         options = mount.options
         data = await client.secret(options["id"])
-        if data is None:
-            if options.get("required", "false") != "false":
-                raise Invalid(f"secret {options['id']}: not found: give it with --secret")
-            continue
+        if data is None and options.get("required", "false") != "false":
+            raise Invalid(f"secret {options['id']}: not found: give it with --secret")
         if name := options.get("env"):
-            variables[name] = _text(data, options["id"])
-        if "target" in options:
+            variables[name] = _text(data or b"", options["id"])
+        if data is not None and "target" in options:
             files.append(_point(options))
             contents.append(data)
     return Secrets(tuple(files), tuple(contents), variables)

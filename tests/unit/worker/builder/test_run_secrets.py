@@ -10,8 +10,8 @@ from worker.builder.run_secrets import ask
 from worker.dockerfile.run_mount import Mount
 
 
-def client(value: bytes) -> Any:
-    async def secret(_: str) -> bytes:
+def client(value: bytes | None) -> Any:
+    async def secret(_: str) -> bytes | None:
         return value
 
     return cast(Any, SimpleNamespace(secret=secret))
@@ -28,3 +28,8 @@ async def test_a_secret_can_be_a_variable_or_a_file() -> None:
 async def test_a_secret_that_is_not_a_text_is_refused_as_a_variable(value: bytes) -> None:
     with pytest.raises(Invalid, match="secret a: its value is not a text; mount it as a file"):
         await ask([Mount("secret", {"id": "a", "env": "A"})], client(value))
+
+
+async def test_a_missing_optional_secret_is_an_empty_variable_and_no_file() -> None:
+    found = await ask([Mount("secret", {"id": "a", "env": "A", "target": "/a"})], client(None))
+    assert (found.variables, found.files) == ({"A": ""}, ())
