@@ -433,4 +433,5 @@ def _scope(request: Request, target: str) -> Scope:
             f"{prefix}ARCH": platform.architecture,
             f"{prefix}VARIANT": platform.variant,
         }
+    shared |= {k: v for k, v in request.arguments.items() if k in shared and v is not None}
     return Scope(given=request.arguments, shared=shared)

@@ -5,7 +5,10 @@ import datetime as dt
 import pytest
 
 from common.errors import Invalid
+from worker.builder.build import _plan
 from worker.builder.built_in_arguments import BuiltIn, is_built_in, read_built_in
+from worker.builder.request import Request
+from worker.dockerfile.stages import load
 
 
 def test_built_in_build_arguments_are_read() -> None:
@@ -44,3 +47,9 @@ def test_built_in_build_arguments_are_read() -> None:
 def test_errors_name_a_built_in_argument_and_its_invalid_value(name: str, value: str) -> None:
     with pytest.raises(Invalid, match=f"{name}.*{value}"):
         read_built_in({name: value})
+
+
+def test_a_given_platform_argument_counts_in_from() -> None:
+    request = Request(arguments={"TARGETARCH": "other", "TARGETOS": None})
+    found = _plan(request, load("FROM a:$TARGETOS-$TARGETARCH"), "")
+    assert found.stages[0].base == "a:linux-other"
