@@ -1,4 +1,4 @@
-"""Tests users' bridges that lack an IP version, or whose name another interface has taken."""
+"""Tests users' bridges with forged packets, without an IP version, or with a name that is taken."""
 
 import socket
 
@@ -81,3 +81,25 @@ async def test_a_foreign_interface_with_a_bridges_name_harms_only_that_network(
     await node.networks.audit()
     assert node.networks.warnings == ()
     await reaches(node.netns, [f"{address_on(one, 'front')}:80"])
+
+
+@pytest.mark.parametrize("target", ["172.20.0.1", "172.20.0.255", "255.255.255.255", "224.0.0.1"])
+async def test_no_forged_source_reaches_the_node(make_lab: MakeLab, target: str) -> None:
+    """The overlays' port trusts the addresses of nodes, and receives broadcasts, too."""
+    lab = await make_lab(1)
+    (node,) = lab.nodes
+    await create_network(lab, "front", "172.20.0.0/24", internal=True, options=LAN)
+    made = await box(lab, "one", "front")
+    inside, home = Place("box", made.netns), Place("node", f"/run/netns/{node.netns}")
+    macs = inside.addresses[0].mac, next(one.mac for one in home.addresses if one.link == "lan")
+    with (
+        inside.socket(socket.AF_PACKET, socket.SOCK_RAW) as raw,
+        home.socket(socket.AF_INET, socket.SOCK_DGRAM) as listener,
+    ):
+        listener.bind(("", PORT))
+        listener.settimeout(DEADLINE_S)
+        raw.sendto(frame(macs, ("10.77.0.2", target), b"forged"), ("eth0", 0))
+        raw.sendto(frame(macs, (address_on(made, "front"), target), b"own"), ("eth0", 0))
+        assert listener.recv(100) == b"own"
+        raw.sendto(frame(macs, ("0.0.0.0", "255.255.255.255"), b"DHCP"), ("eth0", 0))
+        assert listener.recv(100) == b"DHCP"

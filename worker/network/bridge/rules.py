@@ -80,6 +80,9 @@ def _no_forgery(table: str, bridges: Sequence[BridgeRule]) -> list[Message]:
     """Return rules that drop packets with a forged source, unless they stay on their bridge."""
     ipv6 = isinstance(table, nft.Ip6)
     follows = *expr.ct_bit(expr.CT_STATE, _FOLLOWS), expr.verdict(nft.ACCEPT)
+    # The node receives broadcasts, too, also at the overlays' port, which trusts their source.
+    not_dhcp = [] if ipv6 else expr.from_subnet(IPv4Network("0.0.0.0/32"), unequal=True)
+    groups = [[*not_dhcp, *group] for group in expr.udp_to_groups()]
     return [
         nft.add_base_chain(table, "sources", "filter", nft.PREROUTING, nft.MANGLE),
         nft.add_rule(table, "sources", *follows),
@@ -92,7 +95,11 @@ def _no_forgery(table: str, bridges: Sequence[BridgeRule]) -> list[Message]:
                 expr.verdict(nft.DROP),
             )
             for bridge in bridges
-            for where in (expr.local(), [*expr.to_other_machine(), *expr.leads_past(bridge.link)])
+            for where in (
+                expr.local(),
+                [*expr.to_other_machine(), *expr.leads_past(bridge.link)],
+                *groups,
+            )
         ),
     ]
 

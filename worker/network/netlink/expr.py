@@ -350,6 +350,12 @@ def to_other_machine() -> list[bytes]:
     return [fib_type(0), compare(0, struct.pack("=I", 1))]
 
 
+def udp_to_groups() -> list[list[bytes]]:
+    """Return one condition each for UDP to a broadcast, an anycast and a multicast address."""
+    udp = protocol(0), compare(0, bytes([IPPROTO_UDP]))
+    return [[*udp, fib_type(0), compare(0, struct.pack("=I", kind))] for kind in (3, 4, 5)]
+
+
 def not_for_incoming() -> list[bytes]:
     """Return the condition `fib daddr . iif type != local`: the link lacks the packet's address."""
     kind = _fib(0, _BY_DESTINATION | _BY_INCOMING, _ADDRESS_TYPE)
