@@ -216,6 +216,8 @@ class Attachments:
         for spec, item in self._used():
             if item.place is not None:
                 wanted[item.place.id] = _request(item.place.id, spec, item)
+        # Release first, because a restarted container may ask for its old address.
+        self._give_back([id for id in there if id not in wanted])
         for id, ask in wanted.items():
             found = there.get(id)
             if found is None or (found.task_name, found.aliases) != (ask.name, ask.aliases):
@@ -226,7 +228,6 @@ class Attachments:
                 self._told.pop(id, None)
             if found is not None and id in self._answers:
                 self._grant(self._answers[id], found)
-        self._give_back([id for id in there if id not in wanted])
         self._told = {id: ask for id, ask in self._told.items() if id in there or id in wanted}
 
     def _used(self) -> Iterator[tuple[SandboxSpec, Attachment]]:

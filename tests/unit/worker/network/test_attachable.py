@@ -221,3 +221,15 @@ async def test_a_renamed_container_is_known_to_the_cluster_by_its_new_name(world
     await world.settle()
     assert [item.task_name for item in world.table.containers("me")] == ["renamed"]
     assert key(next(world.table.containers("me")))[2] == world.sent[0].id  # type: ignore[union-attr]
+
+
+async def test_a_fixed_address_is_released_before_it_is_requested_again(world: World) -> None:
+    """The container restarts while no manager is connected."""
+    fixed = replace(SPEC, attachments=(replace(WISH, address="10.0.1.9"),))
+    await world.connect_manager()
+    await world.open(fixed)
+    await world.disconnect_manager()
+    world.specs.clear()
+    world.sent.clear()
+    await asyncio.gather(world.open(fixed), world.connect_manager())
+    assert [type(message) for message in world.sent] == [Detach, Attach]
