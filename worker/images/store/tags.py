@@ -176,8 +176,7 @@ def removed(
             f"conflict: unable to delete {short} ({way} be forced) - image is being used by {user}"
             "; remove the container first"
         )
-    repositories = {parse(key).repository for key in tags}
-    if len(repositories) > 1 and not force:
+    if len(tags) > 1 and not force:  # Docker has this text for tags of one repository, too
         raise Conflict(
             f"conflict: unable to delete {short} (must be forced) - image is referenced in "
             "multiple repositories"

@@ -207,3 +207,12 @@ def test_pulling_an_unchanged_image_keeps_the_time_of_its_tag() -> None:
     index = names.added(Index(), tagged, [parse("web")])
     assert not names.gives_new_tag(index, again, [parse("web"), parse(f"web@{D}")])
     assert names.added(index, again, [parse("web")]).images[A].tagged == 5.0
+
+
+def test_removing_an_image_id_with_two_tags_of_one_repository_needs_force() -> None:
+    one = names.added(index(web=A), record(A), [parse("web").with_digest(D)])
+    assert names.removed(one, names.find(one, A), [], force=False).deleted
+    two = names.added(one, record(A), [parse("web:2")])
+    with pytest.raises(Conflict, match="must be forced"):
+        names.removed(two, names.find(two, A), [], force=False)
+    assert names.removed(two, names.find(two, A), [], force=True).index == Index()
