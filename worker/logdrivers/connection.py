@@ -20,6 +20,7 @@ from worker.logdrivers.driver import TLS, Endpoint
 _CONNECT_S = 10.0
 _SEND_S = 60.0  # maximum time in seconds for sending, including the server's answer
 _CLOSE_S = 1.0
+_KEEP_ALIVE_S = 15
 _FIRST_WAIT_S, _LONGEST_WAIT_S = 0.5, 30.0
 _log = logging.getLogger(__name__)
 
@@ -157,7 +158,14 @@ async def _stream(endpoint: Endpoint) -> tuple[asyncio.StreamReader, asyncio.Str
     context = None
     if endpoint.tls is not None:
         context = await read_in_thread(_context, endpoint.tls)
-    return await asyncio.open_connection(endpoint.host, endpoint.port, ssl=context)
+    reader, writer = await asyncio.open_connection(endpoint.host, endpoint.port, ssl=context)
+    # Lines are lost if they go into a connection that a NAT router or the server has forgotten.
+    if (own := writer.get_extra_info("socket")) is not None:
+        with contextlib.suppress(OSError):  # the server has closed the connection already
+            own.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            own.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEP_ALIVE_S)
+            own.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, _KEEP_ALIVE_S)
+    return reader, writer
 
 
 def _context(tls: TLS) -> ssl.SSLContext:

@@ -68,3 +68,17 @@ async def test_lines_are_sent_after_the_server_has_reset_the_connection(
         reader, writer = await clients.get()
         assert await reader.readexactly(1) == b"b"
         writer.close()
+
+
+@pytest.mark.parametrize("tls", [False, True])
+async def test_an_idle_connection_is_probed(tmp_path: Path, tls: bool) -> None:
+    """Otherwise a NAT router forgets it, and the next lines are lost."""
+    async with log_server(tmp_path, tls) as (connection, clients):
+        await connection.deliver([b"a"])
+        assert connection._stream is not None
+        own = connection._stream[1].get_extra_info("socket")
+        is_on = own.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+        idle_s = own.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE)
+        (await clients.get())[1].close()
+        assert is_on
+        assert idle_s <= 60
