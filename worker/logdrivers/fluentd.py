@@ -41,9 +41,8 @@ _ACK = msgspec.msgpack.encode({"ack": "0" * _ID})[:-_ID]
 def driver(options: Mapping[str, str], source: Source) -> Driver:
     """Return the driver for these options. Raises Invalid, NotSupported."""
     address = options.get("fluentd-address", "") or "127.0.0.1:24224"
-    place = endpoint(
-        "fluentd-address", address if "://" in address else f"tcp://{address}", _SCHEMES, 24224
-    )
+    url = address if "://" in address else f"tcp://{address}"
+    place = endpoint("fluentd-address", url.replace("://:", "://127.0.0.1:"), _SCHEMES, 24224)
     if place.scheme == "tls":
         place = msgspec.structs.replace(place, scheme="tcp", tls=TLS())
     if options.get("fluentd-async") and not flag(options, "fluentd-async"):

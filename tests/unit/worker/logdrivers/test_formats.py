@@ -237,3 +237,8 @@ def test_a_long_line_is_split_between_characters(before: int) -> None:
     start, end = b"a" * (LONGEST - before), "\N{FISH}".encode()
     frame = Frame(stream=STDOUT, time_ns=NOW, data=start + end + b"\n", end=0)
     assert [message.text for message in Cutter().feed(frame)] == [start, end]
+
+
+@pytest.mark.parametrize("address", [":24225", "tcp://:24225"])
+def test_a_fluentd_address_without_a_host_means_this_machine(address: str) -> None:
+    assert str(load("fluentd", {"fluentd-address": address}).endpoint) == "tcp://127.0.0.1:24225"
