@@ -27,12 +27,19 @@ class Unused(msgspec.Struct, frozen=True):
 def excess(room: Room, rules: ImageCleanup) -> int:
     """Return how many bytes should be freed on a disk.
 
-    The result is 0 while the disk use is below `disk_percent`. If this setting is 100, the result
-    is always 0.
+    The result is 0 while the use of both bytes and inodes is below `disk_percent`. If this setting
+    is 100, the result is always 0.
     """
-    if room.used_percent < rules.disk_percent or rules.disk_percent == 100:
+    if rules.disk_percent == 100:
         return 0
-    return max(room.total * (100 - rules.until_percent) // 100 - room.free, 0)
+    found, files = 0, room.files - room.free_files
+    if room.used_percent >= rules.disk_percent:
+        found = room.total * (100 - rules.until_percent) // 100 - room.free
+    if files > 0 and 100 * files >= room.files * rules.disk_percent:
+        # The number of files in a layer is unknown, so they are assumed to be of average size.
+        too_many = files - room.files * rules.until_percent // 100
+        found = max(found, too_many * (room.total - room.free) // files)
+    return max(found, 0)
 
 
 def to_remove(

@@ -66,3 +66,9 @@ def test_max_unused_h_removes_old_images_even_with_free_space() -> None:
 def test_invalid_image_cleanup_settings_are_refused(values: dict[str, float], says: str) -> None:
     with pytest.raises(ValueError, match=says):
         ImageCleanup(**values)
+
+
+def test_inodes_count_as_disk_usage() -> None:
+    assert excess(Room(100 * GIB, 55 * GIB, 1000, 160), RULES) == 0
+    assert excess(Room(100 * GIB, 55 * GIB, 1000, 100), RULES) == 5 * GIB
+    assert excess(Room(100 * GIB, 1 * GIB, 1000, 100), RULES) == 19 * GIB
