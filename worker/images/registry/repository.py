@@ -133,7 +133,8 @@ class Repository:
         path = f"{self._path}/manifests/{target}"
         async with source.request("HEAD", path, _ACCEPT) as response:
             digest = response.headers.get("Docker-Content-Digest", "")
-            if response.status != 200 or not is_digest(digest):
+            is_valid = digest == target if is_digest(target) else is_digest(digest)
+            if response.status != 200 or not is_valid:
                 raise _NoDigest(f"registry {source.host} returns no digest for {target}")
             return digest
 

@@ -10,11 +10,12 @@ from aiohttp.test_utils import RawTestServer
 
 from common.config import Proxies
 from common.docker.image_reference import parse
-from tests.support.registry import TestImage, digest
+from tests.support.registry import TestImage, digest, index
 from worker.images.registry import blob_upload, registry_client
 from worker.images.registry.registry_client import Connection, Web
 from worker.images.registry.registry_hosts import Host
 from worker.images.registry.repository import Repository
+from worker.images.registry.resolve import Resolver
 from worker.images.store.manifest import Descriptor
 
 pytestmark = pytest.mark.real_time
@@ -96,3 +97,16 @@ async def test_the_registry_is_asked_if_a_mirror_answers_with_a_web_page() -> No
 
     async with connected(answer) as mirror, connected(answer) as registry:
         assert (await Repository(NAME, [mirror, registry]).manifest("1"))[1] == manifest
+
+
+async def test_a_digest_never_resolves_to_another_known_image() -> None:
+    old, new = (index((TestImage(User=name), "amd64")) for name in ("old", "new"))
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        body = new if request.path.endswith(digest(new)) else old
+        return web.Response(body=body, headers={"Docker-Content-Digest": digest(old)})
+
+    async with connected(answer) as connection:
+        resolver, repository = Resolver(), Repository(NAME, [connection])
+        for wanted in (digest(old), digest(new)):
+            assert (await resolver.resolve(repository, NAME.with_digest(wanted))).digest == wanted
