@@ -11,7 +11,7 @@ import msgspec
 
 from common.asyncio_tasks import gather_or_cancel, read_in_thread, run_in_thread_shielded
 from common.docker.image_reference import Reference
-from common.errors import Invalid, Unavailable
+from common.errors import Invalid, ShoalError, Unavailable
 from worker.images.registry.layer_fetcher import Peers
 from worker.images.registry.layer_server import Offers
 from worker.images.registry.repository import ImageSource
@@ -188,7 +188,14 @@ class Puller:
             await self._download(repository, peers, descriptor, tell_all)
 
         if not has_blob:
-            await self._flights.run(descriptor.digest, download, tell)
+            is_joining = descriptor.digest in self._flights
+            try:
+                await self._flights.run(descriptor.digest, download, tell)
+            except ShoalError as error:
+                if not is_joining or isinstance(error, DiskFull):
+                    raise
+                # The pull that began the download may have had another registry or login.
+                await self._flights.run(descriptor.digest, download, tell)
         blob = self._store.blob(descriptor.digest)
         try:
             await self._layers.ensure(blob, diff_id, tell)

@@ -1,0 +1,52 @@
+"""Tests how operations on a node's images affect each other."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from common.config import DaemonConfig
+from common.errors import Unavailable
+from tests.support.registry import TestImage, layer
+from tests.unit.worker.images.test_several_platforms import OWN, serve
+from worker.images.image_service import Images
+
+pytestmark = pytest.mark.real_time
+IMAGE = TestImage(layer({"f": b"1"}), architecture=OWN)
+
+
+@pytest.fixture
+async def images(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Images]:
+    made = Images(DaemonConfig(state_dir=tmp_path))
+    await made.open()
+    serve(made, monkeypatch, (IMAGE, OWN))
+    yield made
+    await made.close()
+
+
+async def test_a_pull_does_not_fail_with_the_registry_of_another_pull(
+    images: Images, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    begun, joined = asyncio.Event(), asyncio.Event()
+
+    async def fail(*_: object) -> None:
+        begun.set()
+        await joined.wait()
+        raise Unavailable("bad.test is down")
+
+    def progress(item: dict) -> None:
+        if item["status"] == "Pulling fs layer":
+            joined.set()
+
+    download = images._source.return_value.download
+    download.side_effect = fail
+
+    async def good() -> object:
+        await begun.wait()
+        serve(images, monkeypatch, (IMAGE, OWN))
+        return await images.pull("good.test/app:1", progress=progress)
+
+    bad = images.pull("bad.test/app:1")
+    failure, pulled = await asyncio.gather(bad, good(), return_exceptions=True)
+    assert (type(failure), download.call_count, pulled.id) == (Unavailable, 1, IMAGE.id)
