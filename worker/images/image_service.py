@@ -64,7 +64,7 @@ class Images:
         self._store.others = lambda: self.build_cache.needed
         self._catalog = Catalog(self._store, self.build_cache, events, lambda id: self.on_use(id))
         self.archives = ImageArchives(self._store, self._catalog, self.incoming)
-        # Called with the id of an image that was added or named, or that a task will use.
+        # Called with the id of an image that was added or named, or that a container will use.
         self.on_use: Callable[[str], None] = _nothing
         # Called if the disk has no room for a pulled image. The argument is the approximate number
         # of bytes to free.
@@ -172,6 +172,7 @@ class Images:
             raise NotFound(
                 f"image {self._catalog.name(record)} has lost its layer {lost[7:19]}; {AGAIN}"
             )
+        self.on_use(record.id)  # the container may be gone before the cleaner's next check
         return self.directories(record.layers)
 
     def directories(self, layers: Sequence[Layer]) -> tuple[Path, ...]:

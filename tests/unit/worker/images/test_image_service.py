@@ -50,3 +50,11 @@ async def test_a_pull_does_not_fail_with_the_registry_of_another_pull(
     bad = images.pull("bad.test/app:1")
     failure, pulled = await asyncio.gather(bad, good(), return_exceptions=True)
     assert (type(failure), download.call_count, pulled.id) == (Unavailable, 1, IMAGE.id)
+
+
+async def test_a_container_counts_as_a_use_of_its_image(images: Images) -> None:
+    await images.pull("good.test/app:1")
+    used: list[str] = []
+    images.on_use = used.append
+    images.lower_dirs(IMAGE.id)
+    assert used == [IMAGE.id]
