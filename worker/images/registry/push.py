@@ -154,7 +154,11 @@ class Pusher:
             return layer
         for record in self._store.index.images.values():
             for other in record.layers:
-                if other.diff_id == layer.diff_id and not other.media_type.endswith(".tar"):
+                if (
+                    other.diff_id == layer.diff_id
+                    and not other.media_type.endswith(".tar")
+                    and self._store.has_blob(other.blob, other.blob_size)
+                ):
                     return other
 
         async def work(_: Report) -> Layer:

@@ -58,3 +58,13 @@ async def test_a_container_counts_as_a_use_of_its_image(images: Images) -> None:
     images.on_use = used.append
     images.lower_dirs(IMAGE.id)
     assert used == [IMAGE.id]
+
+
+async def test_a_push_does_not_choose_the_lost_blob_of_another_image(images: Images) -> None:
+    async def chunks() -> AsyncIterator[bytes]:
+        yield layer({"f": b"1"})
+
+    await images.pull("good.test/app:1")
+    images._store.blob(IMAGE.layers[0]).unlink()
+    record = images.record(await images.archives.import_image(chunks(), ""))
+    assert images._store.whole(await images._pusher.packed(record, lambda _: None))
