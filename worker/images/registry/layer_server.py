@@ -68,7 +68,8 @@ class Offers:
             raise Unavailable(f"layer {digest} could not be downloaded on this node either")
 
     def _open(self, digest: str, opened: contextlib.ExitStack) -> int:
-        for path in (self._shared(digest), self._store.partial(digest), self._store.blob(digest)):
+        partial = [self._store.partial(digest)] if digest in self._downloads else []
+        for path in (self._shared(digest), *partial, self._store.blob(digest)):
             try:
                 file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
             except FileNotFoundError:

@@ -68,3 +68,9 @@ async def test_a_push_does_not_choose_the_lost_blob_of_another_image(images: Ima
     images._store.blob(IMAGE.layers[0]).unlink()
     record = images.record(await images.archives.import_image(chunks(), ""))
     assert images._store.whole(await images._pusher.packed(record, lambda _: None))
+
+
+async def test_an_abandoned_download_does_not_hide_a_layer_from_nodes(images: Images) -> None:
+    digest = images._store.put_blob(b"whole")
+    images._store.partial(digest).write_bytes(b"wh")
+    assert [chunk async for chunk in images.offer(digest, 0, whole=True)] == [b"whole"]
