@@ -74,7 +74,8 @@ async def open_blob(path: Path, descriptor: Descriptor) -> BlobWriter:
     """Open a partly downloaded blob. If the caller is cancelled, the file does not stay open."""
     opened: list[BlobWriter] = []
     try:
-        await run_in_thread_shielded(lambda: opened.append(BlobWriter(path, descriptor)))
+        with full_disk(path.parent):
+            await run_in_thread_shielded(lambda: opened.append(BlobWriter(path, descriptor)))
     except asyncio.CancelledError:
         for growing in opened:
             growing.close()

@@ -5,7 +5,7 @@ import io
 
 import pytest
 
-from worker.images.registry.blob_writer import BlobWriter
+from worker.images.registry.blob_writer import BlobWriter, open_blob
 from worker.images.store.content_store import DiskFull
 from worker.images.store.manifest import Descriptor
 
@@ -46,3 +46,13 @@ def test_a_download_to_a_full_disk_ends_with_the_error_that_says_so(tmp_path):
     with pytest.raises(DiskFull):
         writer.write(b"123")
     writer.close()
+
+
+@pytest.mark.real_time
+async def test_a_disk_without_inodes_counts_as_full(tmp_path):
+    class Path(type(tmp_path)):
+        def open(self, mode):
+            raise OSError(errno.ENOSPC, "no space left")
+
+    with pytest.raises(DiskFull):
+        await open_blob(Path(tmp_path / "a"), Descriptor(digest=f"sha256:{'a' * 64}", size=3))
