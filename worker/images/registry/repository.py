@@ -202,6 +202,9 @@ class Repository:
                 headers = {"Range": f"bytes={begun}-"} if begun else {}
                 url = f"{self._path}/blobs/{descriptor.digest}"
                 async with source.get(url, headers) as response:
+                    if begun and response.status == 416:
+                        await run_in_thread_shielded(path.unlink)
+                        raise ConnectionError("the registry does not continue the download")
                     await self._check(source, response, f"blob {descriptor.digest}")
                     await receive(response, growing, f"registry {source.host}", report)
             report({"status": "Verifying Checksum"})

@@ -110,3 +110,16 @@ async def test_a_digest_never_resolves_to_another_known_image() -> None:
         resolver, repository = Resolver(), Repository(NAME, [connection])
         for wanted in (digest(old), digest(new)):
             assert (await resolver.resolve(repository, NAME.with_digest(wanted))).digest == wanted
+
+
+async def test_a_download_starts_again_if_its_range_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def answer(request: web.BaseRequest) -> web.Response:
+        return web.Response(status=416 if "Range" in request.headers else 200, body=b"blob")
+
+    monkeypatch.setattr("worker.images.registry.repository._PAUSE_S", 0)
+    (path := tmp_path / "blob").write_bytes(b"bl")
+    async with connected(answer) as connection:
+        await Repository(NAME, [connection]).download(BLOB, path, lambda _: None)
+    assert path.read_bytes() == b"blob"
