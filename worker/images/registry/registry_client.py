@@ -306,13 +306,15 @@ class Connection:
             target, sent = urlsplit(url), dict(wanted.headers)
             if wanted.form and _place(target) != _place(first):
                 raise Forbidden(f"registry {self.host} redirects a login to {_server(target)}")
+            exact = URL(url, encoded=True)  # signed URLs must be sent exactly as they are
             if value := authorization(target):
                 sent["Authorization"] = value
+                exact = exact.with_user(None)  # aiohttp refuses a request with two logins
             is_trusted = self._is_home(target) or self._host.local
             try:
                 response = await self._web.session(target, is_trusted=is_trusted).request(
                     wanted.method,
-                    URL(url, encoded=True),  # signed URLs must be sent exactly as they are
+                    exact,
                     headers=sent,
                     data=wanted.body() if wanted.body is not None else wanted.form,
                     allow_redirects=False,

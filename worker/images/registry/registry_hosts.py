@@ -67,7 +67,7 @@ class Hosts:
 
     def _mirror(self, url: str) -> Host:
         parts = urlsplit(url)
-        host = self.host(parts.netloc)
+        host = self.host(parts.netloc.rpartition("@")[2])
         return msgspec.structs.replace(
             host,
             bases=(f"{parts.scheme}://{parts.netloc}{parts.path.rstrip('/')}",),

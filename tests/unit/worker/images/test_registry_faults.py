@@ -8,12 +8,12 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from common.config import Proxies
+from common.config import DaemonConfig, Proxies
 from common.docker.image_reference import parse
 from tests.support.registry import TestImage, digest, index
 from worker.images.registry import blob_upload, registry_client
 from worker.images.registry.registry_client import Connection, Web
-from worker.images.registry.registry_hosts import Host
+from worker.images.registry.registry_hosts import Host, Hosts
 from worker.images.registry.repository import Repository
 from worker.images.registry.resolve import Resolver
 from worker.images.store.manifest import Descriptor
@@ -123,3 +123,18 @@ async def test_a_download_starts_again_if_its_range_is_refused(
     async with connected(answer) as connection:
         await Repository(NAME, [connection]).download(BLOB, path, lambda _: None)
     assert path.read_bytes() == b"blob"
+
+
+async def test_a_mirrors_url_may_have_a_login(tmp_path: Path) -> None:
+    async def answer(request: web.BaseRequest) -> web.Response:
+        if request.path == "/token" or request.headers["Authorization"] == "Bearer t":
+            return web.json_response({"token": "t"})
+        challenge = f'Bearer realm="http://{request.host}/token"'
+        return web.Response(status=401, headers={"WWW-Authenticate": challenge})
+
+    async with connected(answer) as plain:
+        mirrors = {NAME.host: (f"http://user:secret@{plain.host}",)}
+        config = DaemonConfig(registry_mirrors=mirrors, registry_certs=tmp_path)
+        mirror = Connection(plain._web, *Hosts(config).mirrors(NAME.host), (), None)
+        async with mirror.get("/v2/") as response:
+            assert (response.status, mirror.host) == (200, plain.host)
