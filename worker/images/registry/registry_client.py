@@ -290,7 +290,8 @@ class Connection:
                         f"cannot reach {other}, to which registry {self.host} redirects: "
                         f"{_reason(failed.error)}"
                     ) from failed.error
-                error = error or failed.error
+                if error is None or _lacks_tls(error):
+                    error = failed.error
             else:
                 self._bases = (base,)
                 return response
@@ -514,12 +515,16 @@ def retry_after(header: str, now: float) -> float:
         return 0.0
 
 
+def _lacks_tls(error: BaseException) -> bool:
+    return getattr(getattr(error, "os_error", None), "reason", "") in _NO_TLS
+
+
 def _reason(error: BaseException) -> str:
     if isinstance(error, TimeoutError):
         return "it does not answer in time"
     if isinstance(error, aiohttp.ClientConnectorCertificateError):
         refused = error.certificate_error
         return f"its certificate is not trusted: {getattr(refused, 'verify_message', refused)}"
-    if getattr(getattr(error, "os_error", None), "reason", "") in _NO_TLS:
+    if _lacks_tls(error):
         return "it does not use TLS; to allow that, add it to insecure_registries in shoald.toml"
     return describe(error)

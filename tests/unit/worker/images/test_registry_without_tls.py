@@ -25,3 +25,23 @@ async def test_the_error_about_missing_tls_names_the_setting_to_allow_it() -> No
             async with registry.get("/v2/"):
                 pass
     await web.close()
+
+
+async def test_an_insecure_registry_fails_with_its_http_error(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if not (await reader.read(65536)).startswith(b"GET"):
+            writer.write(b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n")
+        writer.close()
+
+    monkeypatch.setattr("worker.images.registry.registry_client._FIRST_PAUSE_S", 0)
+    web = Web(Proxies())
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
+        name = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        host = Host(name=name, bases=(f"https://{name}", f"http://{name}"), insecure=True)
+        with pytest.raises(Unavailable) as caught:
+            async with Connection(web, host, (), None).get("/v2/"):
+                pass
+    await web.close()
+    assert "Server disconnected" in str(caught.value)
