@@ -13,6 +13,7 @@ from common.docker.list_filters import check_names, parse_bool
 from common.errors import Hidden, Invalid
 from common.model.caller import restricted_caller
 from common.model.image import RegistryAuth
+from common.printable import printable
 from node.api.images.images import Progress, with_progress
 from node.api.server import params
 from node.api.server.backend import Backend
@@ -99,7 +100,10 @@ def registry_config(config: DaemonConfig) -> dict[str, Any]:
     """Return the RegistryConfig of /info."""
     networks = [one for one in config.insecure_registries if "/" in one]
     hosts = [one for one in config.insecure_registries if "/" not in one]
-    mirrors = {name: [f"{url}/" for url in urls] for name, urls in config.registry_mirrors.items()}
+    mirrors = {
+        name: [printable(f"{url}/") for url in urls]
+        for name, urls in config.registry_mirrors.items()
+    }
 
     def about(name: str, *, secure: bool) -> dict[str, Any]:
         found: Sequence[str] = mirrors.get(name, [])

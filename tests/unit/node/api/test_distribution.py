@@ -7,7 +7,8 @@ from typing import Any, cast
 from aiohttp import web
 from aiohttp.test_utils import make_mocked_request
 
-from node.api.images.registries import RegistryRoutes
+from common.config import DaemonConfig
+from node.api.images.registries import RegistryRoutes, registry_config
 from worker.images.registry.resolve import Resolved
 
 
@@ -25,3 +26,8 @@ async def test_the_descriptor_of_an_image_has_field_names_in_oci_spelling() -> N
         "Descriptor": {"mediaType": "index", "digest": "sha256:1", "size": 3},
         "Platforms": [],
     }
+
+
+def test_info_hides_the_login_of_a_mirror() -> None:
+    config = DaemonConfig(registry_mirrors={"docker.io": ("https://user:secret@mirror.test",)})
+    assert registry_config(config)["Mirrors"] == ["https://xxxxx@mirror.test/"]
