@@ -327,6 +327,10 @@ class Shim:
         """
         container = self._running(request["container"])
         assert container.process is not None
+        if container.process.report >= 0:  # its root may still be that of the machine
+            raise OperationError(f"container {container.id} is still starting; try again")
+        if container.process.failure is not None or container.process.pidfd < 0:
+            raise OperationError(f"container {container.id} is not running")
         steps = oci_plan.process(request["process"], request.get("notes") or {})
         ends = ChildPipes()
         try:

@@ -4,12 +4,15 @@ import contextlib
 import socket
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from worker.runtime import ipc
 from worker.runtime.reactor import Reactor
+from worker.runtime.shim.container import Container, OperationError, Process
 from worker.runtime.shim.server import DaemonConnection
+from worker.runtime.shim.shim import Shim
 
 
 @pytest.mark.parametrize("error", [OverflowError("too large"), TypeError(), AssertionError()])
@@ -31,3 +34,17 @@ def test_a_request_that_fails_unexpectedly_is_answered(tmp_path: Path, error: Ex
     link._drop()
     server.close()
     reactor._epoll.close()
+
+
+@pytest.mark.parametrize(
+    ("process", "text"),
+    [(Process(1, 8, report=9), "is still starting"), (Process(1, -1), "is not running")],
+)
+def test_an_exec_needs_a_container_whose_program_runs(process: Process, text: str) -> None:
+    shim, container = Mock(), Container("c", "/missing", Mock())
+    container.process = process
+    shim._running.return_value = container
+    shim._launcher.execute.side_effect = AssertionError("the exec was started")
+    request = {"n": 1, "container": "c", "exec": "e", "process": {"args": ["true"]}}
+    with pytest.raises(OperationError, match=text):
+        Shim.op_exec(shim, request, [0, 1, 2])
