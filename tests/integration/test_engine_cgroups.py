@@ -199,7 +199,7 @@ async def test_no_limit_changes_if_the_kernel_refuses_one(node: EngineNode, vers
     await node.engine.update(ref, ContainerUpdate(memory=64 << 20, cpuset_cpus="0"))
     assert hierarchy.usage(path).memory_limit == 64 << 20
     await node.engine.remove(ref, force=True)
-    hierarchy.discard_empty(parent)
+    hierarchy.remove(parent)
 
 
 async def test_disk_limits_are_set_at_the_start_of_a_container(

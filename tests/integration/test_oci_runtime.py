@@ -469,3 +469,15 @@ def test_a_device_is_refused_unless_a_rule_allows_it(
     done = tool("run", "-b", directory, "one")
     assert "/dev/none" in done.stderr
     assert text in done.stderr
+
+
+def test_a_parent_cgroup_keeps_its_limits_without_containers(tool: Tool) -> None:
+    hierarchy = cgroups.detect()
+    hierarchy.create(PARENT, {"memory": {"limit": 256 << 20}})
+    try:
+        assert tool("run", "-b", tool.bundle("one", "true"), "one").returncode == 0
+        assert tool("create", "-b", tool.base / "one", "one", **SILENT).returncode == 0
+        assert hierarchy.usage(PARENT).memory_limit == 256 << 20
+    finally:
+        tool("delete", "--force", "one")
+        hierarchy.remove(PARENT)

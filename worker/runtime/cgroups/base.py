@@ -171,7 +171,7 @@ class Hierarchy(Protocol):
         """Remove the cgroup. Return False if it still has processes; then try again later."""
 
     def discard_empty(self, path: str) -> None:
-        """Remove the parent of containers' cgroups, unless it is still in use."""
+        """Remove the parent of containers' cgroups, unless it is in use or has limits."""
 
 
 # --- limits that are the same in both cgroup versions ---------------------------------------------
@@ -294,6 +294,32 @@ def write_all(path: str, entries: list[Write]) -> None:
 def mkdir(path: str) -> None:
     with contextlib.suppress(FileExistsError):
         os.mkdir(path, 0o755)
+
+
+# Files of both versions, and their first word in a new cgroup.
+_UNSET = {
+    "memory.max": "max", "memory.high": "max", "memory.swap.max": "max", "memory.low": "0",
+    "memory.min": "0", "pids.max": "max", "cpu.max": "max", "cpu.weight": "100",
+    "cpu.cfs_quota_us": "-1", "cpu.shares": "1024", "io.max": "",
+    "blkio.throttle.read_bps_device": "", "blkio.throttle.write_bps_device": "",
+    "blkio.throttle.read_iops_device": "", "blkio.throttle.write_iops_device": "",
+}  # fmt: skip
+
+
+def has_limits(path: str) -> bool:
+    """Whether a cgroup has limits. Those of a parent are its owner's. Raises OSError."""
+    files = os.listdir(path)
+
+    def value(file: str) -> str:
+        return read(f"{path}/{file}").strip().partition(" ")[0] if file in files else ""
+
+    inherited = read_if(f"{os.path.dirname(path)}/cpuset.cpus", "").strip()
+    memory = value("memory.limit_in_bytes")  # without a limit, nearly 2**63
+    return (
+        any(value(file) not in ("", unset) for file, unset in _UNSET.items())
+        or value("cpuset.cpus") not in ("", inherited)
+        or (bool(memory) and int(memory) < 1 << 62)
+    )
 
 
 def rmdir(path: str) -> bool:

@@ -21,6 +21,7 @@ from worker.runtime.cgroups.base import (
     cpuset_writes,
     disks,
     fields,
+    has_limits,
     kill_each,
     mkdir,
     number,
@@ -369,7 +370,8 @@ class V1:
             with contextlib.suppress(OSError):
                 if name in _ONCE_SHARED:
                     rmdir(self._dir(name, f"{path}/{_SHARED_NAME}"))
-                os.rmdir(self._dir(name, path))
+                if not has_limits(self._dir(name, path)):
+                    os.rmdir(self._dir(name, path))
 
     def remove(self, path: str) -> bool:
         # First remove the cgroup from which `pids` reads the processes. Another process may be

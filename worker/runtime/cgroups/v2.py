@@ -16,6 +16,7 @@ from worker.runtime.cgroups.base import (
     cpuset_writes,
     disks,
     fields,
+    has_limits,
     kill_each,
     mkdir,
     number,
@@ -221,7 +222,7 @@ class V2:
         """Return the limits that `parent` can have.
 
         `parent` is created for this, because the top cgroup has no files for limits. Afterwards, it
-        is removed again, unless it is in use.
+        is removed again, unless it is in use or has limits.
         """
         if self._supported is None:
             self._make_parent(parent)
@@ -356,7 +357,8 @@ class V2:
     def discard_empty(self, path: str) -> None:
         self._parents.discard(path)
         with contextlib.suppress(OSError):
-            os.rmdir(f"{self._root}/{path}")
+            if not has_limits(f"{self._root}/{path}"):
+                os.rmdir(f"{self._root}/{path}")
 
     def remove(self, path: str) -> bool:
         return rmdir(f"{self._root}/{path}")

@@ -422,3 +422,26 @@ def test_a_cgroup_removed_while_its_file_is_open_counts_as_missing(
     monkeypatch.setattr(os, "read", vanished)
     with pytest.raises(FileNotFoundError):
         base.read(str(file))
+
+
+@pytest.mark.parametrize(
+    ("file", "unset", "limit"),
+    [
+        ("memory.max", "max", "4096"),
+        ("cpu.max", "max 100000", "50000 100000"),
+        ("cpu.weight", "100", "1000"),
+        ("io.max", "", "8:0 rbps=1"),
+        ("cpuset.cpus", "", "0"),
+    ],
+)
+def test_an_empty_parent_is_removed_unless_it_has_a_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, file: str, unset: str, limit: str
+) -> None:
+    removed: list[str] = []
+    with monkeypatch.context() as patch:
+        patch.setattr("os.rmdir", removed.append)
+        for name, value in (("plain", unset), ("limited", limit)):
+            (tmp_path / name).mkdir()
+            (tmp_path / name / file).write_text(f"{value}\n")
+            V2(str(tmp_path)).discard_empty(name)
+    assert removed == [f"{tmp_path}/plain"]
