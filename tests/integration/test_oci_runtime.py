@@ -481,3 +481,8 @@ def test_a_parent_cgroup_keeps_its_limits_without_containers(tool: Tool) -> None
     finally:
         tool("delete", "--force", "one")
         hierarchy.remove(PARENT)
+
+
+def test_a_new_network_namespace_has_its_loopback_interface_up(tool: Tool) -> None:
+    done = tool("run", "-b", tool.bundle("lo", "cat /sys/class/net/lo/flags"), "lo")
+    assert int(done.stdout, 16) & 1

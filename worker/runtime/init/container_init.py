@@ -215,6 +215,8 @@ class Child:
         modes = tmpfs_modes.inherited(plan, root)
         if stage.network >= 0:
             sc.setns(stage.network, sc.CLONE_NEWNET)
+        elif plan.namespaces & sc.CLONE_NEWNET:
+            process_setup.bring_up_loopback()
         if plan.hostname:
             sc.sethostname(plan.hostname)
         if plan.domainname:

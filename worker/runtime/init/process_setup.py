@@ -18,6 +18,7 @@ from worker.runtime.init import mounts
 from worker.runtime.plan import Plan, Process
 
 _TIOCSPTLCK, _TIOCGPTPEER = 0x40045431, 0x5441
+_SIOCSIFFLAGS, _IFF_UP = 0x8914, 1
 # Maximum number of bytes that are read from the image's passwd and group files.
 _READ_LIMIT = 1 << 20
 
@@ -53,6 +54,12 @@ class AppArmorSwitch:
         except OSError as error:
             text = f"AppArmor profile {self._name!r}: {error.strerror}; is it loaded?"
             raise OSError(error.errno, text) from error
+
+
+def bring_up_loopback() -> None:
+    """Make 127.0.0.1 reachable in a new network namespace. Raises OSError."""
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as control:
+        fcntl.ioctl(control, _SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", _IFF_UP))
 
 
 def account_in(process: Process, root: str = "/") -> user_lookup.Account:
