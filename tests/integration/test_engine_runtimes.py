@@ -297,3 +297,9 @@ async def test_an_unknown_runtime_is_refused(node: EngineNode) -> None:
 async def test_a_container_gets_its_domain_name(node: EngineNode, runtime: str) -> None:
     script, host = "cat /proc/sys/kernel/domainname", HostConfig(runtime=runtime)
     assert (await inside(node, script, host, domainname="a.test")).strip() == "a.test"
+
+
+@pytest.mark.parametrize("runtime", ["shoal", *OTHERS])
+async def test_file_locks_can_be_limited(node: EngineNode, runtime: str) -> None:
+    host = HostConfig(runtime=runtime, ulimits=(Ulimit(name="locks", soft=5, hard=6),))
+    assert (await inside(node, "grep locks /proc/self/limits", host)).split()[3:5] == ["5", "6"]

@@ -36,6 +36,7 @@ from typing import Any
 from worker.runtime import capabilities, mount_options
 from worker.runtime import syscalls as sc
 from worker.runtime.plan import (
+    RLIMITS,
     Capabilities,
     Device,
     Identity,
@@ -247,7 +248,7 @@ def _sysctl(name: str) -> str:
 
 
 def _rlimit(entry: dict[str, Any]) -> tuple[str, int, int]:
-    if not isinstance(getattr(resource, entry["type"], None), int):
+    if entry["type"] not in RLIMITS:
         raise PlanError(f"process.rlimits: unknown limit {entry['type']!r}")
     soft, hard = (_infinite(entry[key]) for key in ("soft", "hard"))
     return entry["type"], soft, hard

@@ -6,7 +6,6 @@ If Docker has a setting that this engine does not support, the error says which 
 import ipaddress
 import posixpath
 import re
-import resource
 from typing import NamedTuple
 
 import msgspec
@@ -30,6 +29,7 @@ from worker.engine.logs import options as log_options
 from worker.network.model import HostPort
 from worker.runtime import capabilities
 from worker.runtime.oci_plan import PREFIX
+from worker.runtime.plan import RLIMITS
 from worker.runtime.seccomp import profile
 from worker.runtime.sysctls import namespace_of
 
@@ -273,7 +273,7 @@ def _check_limits(host: HostConfig) -> None:
 def _check_ulimit(limit: Ulimit) -> None:
     """Check a ulimit; -1 means no limit. Raises Invalid."""
     what = f"HostConfig.Ulimits: {limit.name[:40]}"
-    if not hasattr(resource, f"RLIMIT_{limit.name.upper().removeprefix('RLIMIT_')}"):
+    if f"RLIMIT_{limit.name.upper().removeprefix('RLIMIT_')}" not in RLIMITS:
         raise Invalid(f"{what} is not known; write nofile, nproc, core or another of setrlimit(2)")
     if min(limit.soft, limit.hard) < -1:
         raise Invalid(f"{what}: {limit.soft}:{limit.hard} is below -1, which means no limit")

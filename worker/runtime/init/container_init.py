@@ -20,7 +20,7 @@ from worker.runtime.cgroups import Hierarchy
 from worker.runtime.init import masked_paths, mounts, process_setup, tmpfs_modes
 from worker.runtime.init import pid1 as pid_one
 from worker.runtime.init.exec import NotExecutable, execute, find_executable, tell
-from worker.runtime.plan import BaseMounts, Capabilities, Plan, Process, base_of
+from worker.runtime.plan import RLIMITS, BaseMounts, Capabilities, Plan, Process, base_of
 
 if TYPE_CHECKING:
     # Imported only for type checks, to save memory: the shim process runs no hooks.
@@ -316,7 +316,7 @@ class Child:
         resource.setrlimit(resource.RLIMIT_NOFILE, self.open_files)
         for limit, soft, hard in process.rlimits:
             try:
-                resource.setrlimit(getattr(resource, limit), (soft, hard))
+                resource.setrlimit(RLIMITS[limit], (soft, hard))
             except ValueError as error:  # the kernel refuses the limit
                 raise ValueError(f"{limit} = {soft}:{hard}: {error}") from error
         environment = {**process.env}

@@ -15,7 +15,7 @@ from worker.runtime import capabilities, oci_plan, secure_join, userns
 from worker.runtime import syscalls as sc
 from worker.runtime.init import executable_format, mounts, process_setup, tmpfs_modes
 from worker.runtime.init.exec import TRIAL_S, VERDICT, NotExecutable, find_executable, tell
-from worker.runtime.plan import Plan, Process
+from worker.runtime.plan import RLIMITS, Plan, Process
 
 _KERNELS = ("/proc", "/sys", "/dev")
 _FILE_ACCESS = capabilities.mask(["CAP_DAC_OVERRIDE", "CAP_DAC_READ_SEARCH"])
@@ -144,7 +144,7 @@ def _try_strings(process: Process) -> None:
 def _try_limits(process: Process) -> None:
     """Raise limits as the start would. Lowering always works, but could end this process."""
     for name, soft, hard in process.rlimits:
-        limit = getattr(resource, name)
+        limit = RLIMITS[name]
         present = resource.getrlimit(limit)[1]
         if present != resource.RLIM_INFINITY and not 0 <= hard <= present:
             try:
