@@ -14,6 +14,9 @@ _DESCRIPTORS = "/proc/self/fd"
 # Some kernels would store only the new name of a renamed directory, or only the new owner of a
 # file. Then commit, build and diff would miss the rest.
 _WHOLE = (("redirect_dir", "off"), ("metacopy", "off"))
+# With an index, which some kernels have by default, an upper directory is refused while an old
+# mount holds it, and after it or its layers were copied.
+_NO_INDEX = ("index", "off")
 
 
 def overlay(lower: tuple[str, ...], upper: str = "", work: str = "", attributes: int = 0) -> int:
@@ -65,7 +68,7 @@ def _begun() -> Iterator[tuple[int, list[int]]]:
 
 
 def _made(context: int, options: Iterable[tuple[str, str]], attributes: int) -> int:
-    for name, value in (("source", "overlay"), *_WHOLE, *options):
+    for name, value in (("source", "overlay"), *_WHOLE, _NO_INDEX, *options):
         sc.fsconfig(context, name, value)
     sc.fsconfig_create(context)
     return sc.fsmount(context, attributes)

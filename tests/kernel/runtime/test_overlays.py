@@ -10,6 +10,7 @@ import pytest
 from worker.engine.filesystem.changes import open_image
 from worker.engine.filesystem.rootfs import open_inside, true_path
 from worker.runtime import overlayfs
+from worker.runtime import syscalls as sc
 from worker.runtime.init import mounts
 
 pytestmark = pytest.mark.root
@@ -130,3 +131,21 @@ def test_an_overlay_can_use_layers_that_are_not_mounted_in_a_directory(
     for fd in held:
         os.close(fd)
     assert os.readlink("/proc/thread-self/ns/mnt") == where
+
+
+def test_changes_can_be_mounted_over_a_copy_of_their_layer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fsopen = sc.fsopen
+
+    def with_index(kind: str) -> int:  # as with CONFIG_OVERLAY_FS_INDEX
+        context = fsopen(kind)
+        sc.fsconfig(context, "index", "on")
+        return context
+
+    monkeypatch.setattr(sc, "fsopen", with_index)
+    *layers, upper, work = (str(tmp_path / name) for name in ("layer", "copy", "upper", "work"))
+    for path in (*layers, upper, work):
+        os.mkdir(path)
+    for layer in layers:
+        os.close(overlayfs.overlay((layer,), upper, work))
