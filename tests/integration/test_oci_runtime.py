@@ -486,3 +486,14 @@ def test_a_parent_cgroup_keeps_its_limits_without_containers(tool: Tool) -> None
 def test_a_new_network_namespace_has_its_loopback_interface_up(tool: Tool) -> None:
     done = tool("run", "-b", tool.bundle("lo", "cat /sys/class/net/lo/flags"), "lo")
     assert int(done.stdout, 16) & 1
+
+
+def test_an_exec_has_the_containers_limits_unless_it_names_others(tool: Tool) -> None:
+    limits = [{"type": "RLIMIT_NOFILE", "soft": 77, "hard": 77}]
+    directory = tool.bundle("one", "sleep 100", process__rlimits=limits, process__oomScoreAdj=777)
+    assert tool("run", "-d", "-b", directory, "one", **SILENT).returncode == 0
+    script = "ulimit -n; cat /proc/self/oom_score_adj; grep CapEff /proc/self/status"
+    file = tool.base / "process.json"
+    file.write_text(json.dumps({"args": ["sh", "-c", script], "env": ["PATH=/bin"]}))
+    shown = tool("exec", "-p", file, "one").stdout.split()
+    assert shown == ["77", "777", "CapEff:", "0000000020000420"]

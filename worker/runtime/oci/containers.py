@@ -27,6 +27,8 @@ from worker.runtime.seccomp import profile as seccomp_profile
 
 _STATE, _CONFIG, _FIFO, _FILTER = "state.json", "config.json", "start.fifo", "filter.bpf"
 _GONE_S = 10.0
+# As with runc, an exec without these members gets them from the container.
+_INHERITED = ("capabilities", "rlimits", "oomScoreAdj", "apparmorProfile")
 
 
 class RuntimeFailure(Exception):
@@ -345,6 +347,9 @@ class Containers:
         kept, config = self.living(identity), self._config(identity)
         if self._status(kept) == "paused":  # the new process would be paused at once
             raise RuntimeFailure(f"container {identity} is paused: resume it first")
+        with plan.refusing_wrong_fields():
+            missing = [name for name in _INHERITED if process.get(name) in (None, "", [])]
+            process = process | {name: config["process"].get(name) for name in missing}
         steps = plan.process(process, config["annotations"])
         if steps.tty and not console.socket:
             raise RuntimeFailure("the process wants a terminal: give --console-socket")
