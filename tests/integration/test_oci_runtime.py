@@ -497,3 +497,13 @@ def test_an_exec_has_the_containers_limits_unless_it_names_others(tool: Tool) ->
     file.write_text(json.dumps({"args": ["sh", "-c", script], "env": ["PATH=/bin"]}))
     shown = tool("exec", "-p", file, "one").stdout.split()
     assert shown == ["77", "777", "CapEff:", "0000000020000420"]
+
+
+@pytest.mark.parametrize("flags", [(), ("--all",)])
+def test_a_paused_container_can_be_killed(tool: Tool, flags: tuple[str, ...]) -> None:
+    assert tool("run", "-d", "-b", tool.bundle("one", "sleep 100"), "one", **SILENT).returncode == 0
+    pidfd = os.pidfd_open(tool.state("one")["pid"])
+    assert tool("pause", "one").returncode == 0
+    assert tool("kill", *flags, "one", "KILL").returncode == 0
+    assert tool.state("one")["status"] != "paused"
+    _ended(pidfd)

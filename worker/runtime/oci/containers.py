@@ -328,11 +328,15 @@ class Containers:
             for pid in self.pids(identity):
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, number)
-            return
-        kept = self.living(identity)
-        with _pidfd(kept.pid) as pidfd:
-            if kept.lives:  # the pid still belongs to this container
-                signal.pidfd_send_signal(pidfd, number)
+        else:
+            kept = self.living(identity)
+            with _pidfd(kept.pid) as pidfd:
+                if kept.lives:  # the pid still belongs to this container
+                    signal.pidfd_send_signal(pidfd, number)
+        if number == signal.SIGKILL:  # with cgroup version 1, a paused process cannot end
+            with contextlib.suppress(RuntimeFailure, OSError):  # it may be deleted by now
+                if self._hierarchy.is_frozen(cgroup := self.plan(identity).cgroup):
+                    self._hierarchy.freeze(cgroup, False)
 
     def freeze(self, identity: str, frozen: bool) -> None:
         self.living(identity)
