@@ -138,7 +138,7 @@ class Containers:
         config = bundles.convert(given, bundle, identity, f"{directory}/{_FILTER}")
         with plan.refusing_wrong_fields():
             oci_hooks.check(config.get("hooks") or {})
-        self._check_cgroup(config["linux"]["cgroupsPath"])
+        self._check_cgroup(plan.plan(config).cgroup)
         if profile := config["linux"].get("seccomp"):
             with open(f"{directory}/{_FILTER}", "wb") as file_:
                 file_.write(seccomp_profile.compile_oci(profile))

@@ -62,3 +62,14 @@ def test_one_unreadable_container_does_not_hide_the_others(
         (directory / "state.json").write_text(json.dumps(state._asdict()))
         (directory / "config.json").write_text(text)
     assert [row["id"] for row in containers(tmp_path).all()] == ["good"]
+
+
+def test_a_refused_cgroup_path_is_not_removed(tmp_path: Path) -> None:
+    for name in ("cgroups", "other"):
+        (tmp_path / name).mkdir()
+    config = bundle.template()
+    config["linux"]["cgroupsPath"] = "../other"
+    (tmp_path / "config.json").write_text(json.dumps(config))
+    with pytest.raises(PlanError, match="cgroupsPath"):
+        containers(tmp_path).create("c", str(tmp_path), Console())
+    assert (tmp_path / "other").exists()
