@@ -239,9 +239,9 @@ def _device(entry: dict[str, Any]) -> Device:
 def _sysctl(name: str) -> str:
     """Return the path of a sysctl: net/ipv4/ip_forward for net.ipv4.ip_forward.
 
-    A name with slashes is already a path.
+    If the first separator is a slash, the name is a path. Otherwise, a slash stands for a dot.
     """
-    path = name if "/" in name else name.replace(".", "/")
+    path = name if "/" in name.partition(".")[0] else name.translate(str.maketrans("./", "/."))
     if ".." in path.split("/") or path.startswith("/"):
         raise PlanError(f"linux.sysctl: {name!r} is not a sysctl")
     return path

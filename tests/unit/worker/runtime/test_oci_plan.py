@@ -126,3 +126,9 @@ def test_capabilities_are_added_and_dropped() -> None:
     assert "CAP_CHOWN" not in capabilities.for_container(("ALL", "chown"), ("chown",))
     with pytest.raises(ValueError, match="unknown capability 'fly'"):
         capabilities.for_container(("fly",), ())
+
+
+@pytest.mark.parametrize("name", ["net.ipv4.conf.eth0/5.tag", "net/ipv4/conf/eth0.5/tag"])
+def test_a_sysctl_can_name_an_interface_with_a_dot(name: str) -> None:
+    config = BASE | {"linux": {**BASE["linux"], "sysctl": {name: "1"}}}
+    assert plan(config).sysctls == (("net/ipv4/conf/eth0.5/tag", "1"),)
