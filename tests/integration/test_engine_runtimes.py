@@ -303,3 +303,9 @@ async def test_a_container_gets_its_domain_name(node: EngineNode, runtime: str) 
 async def test_file_locks_can_be_limited(node: EngineNode, runtime: str) -> None:
     host = HostConfig(runtime=runtime, ulimits=(Ulimit(name="locks", soft=5, hard=6),))
     assert (await inside(node, "grep locks /proc/self/limits", host)).split()[3:5] == ["5", "6"]
+
+
+@pytest.mark.parametrize("runtime", OTHERS)
+async def test_no_signal_of_the_shim_stays_ignored(node: EngineNode, runtime: str) -> None:
+    script = "exec grep SigIgn /proc/self/status"
+    assert await inside(node, script, HostConfig(runtime=runtime)) == await inside(node, script)

@@ -395,6 +395,8 @@ def _execute_runtime(
     if os.getppid() != shim:
         os._exit(1)
     os.setsid()
+    for number in (signal.SIGINT, signal.SIGPIPE, signal.SIGXFSZ):  # the shim ignores these
+        signal.signal(number, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     for target, fd in enumerate((stdio.stdin, stdio.stdout, stdio.stderr)):
         os.dup2(fd, target)
