@@ -13,7 +13,7 @@ from common.model.node import Node, NodeState
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from manager.control.chunked import by_age
-from manager.orchestrator import update
+from manager.orchestrator import time_limit, update
 from manager.orchestrator.global_services import takes_new
 from manager.orchestrator.reconcile_state import (
     deadline,
@@ -170,7 +170,7 @@ def update_waits(service: Service) -> str:
 
 
 def given_up(tasks: Sequence[Task]) -> list[Task]:
-    """Return the last task of each slot that stays empty because of the restart policy.
+    """Return the last task of each slot that stays empty, by restart policy or time limit.
 
     The orchestrator creates a successor in the same transaction in which it closes an ended task.
     """
@@ -178,7 +178,8 @@ def given_up(tasks: Sequence[Task]) -> list[Task]:
     return [
         task
         for task in latest.values()
-        if task.desired_state is TaskState.SHUTDOWN and has_exited(task) and _may_give_up(task)
+        if time_limit.has_hit(task)
+        or (task.desired_state is TaskState.SHUTDOWN and has_exited(task) and _may_give_up(task))
     ]
 
 

@@ -520,3 +520,20 @@ async def test_a_route_or_port_80_changes_hands_after_the_migration(cluster, bef
     assert set(cluster.serving(owner)) == {f"{owner}:1"}
     ended = await cluster.deploy(site(3, **after))
     assert (ended.state, ended.error) == ("succeeded", "")
+
+
+async def test_a_deployment_fails_if_its_migration_reaches_the_time_limit(cluster):
+    db, migrate, web = stack(2).services
+    retried = RestartPolicy(condition="on-failure")
+    migrate = replace(
+        migrate,
+        labels=migrate.labels | {"shoal.time_limit": "1m"},
+        mode=ServiceMode(replicated_job=ReplicatedJob()),
+        task_template=replace(migrate.task_template, restart_policy=retried),
+        update_config=None,
+    )
+    await cluster.deploy(stack(1))
+    cluster.agents.works_s = 1000
+    ended = await cluster.deploy(replace(stack(2), services=(db, migrate, web)))
+    assert ended.state == "failed"
+    assert "has reached its time limit of 1m" in ended.error
