@@ -121,7 +121,9 @@ def _add_shared_images(
             migrations.setdefault(_code(spec), []).append(spec.name)
     needed = _reached(edges, runs)
     for spec in specs:
-        for migration in migrations.get(_code(spec), ()) if spec.name not in needed else ():
+        for migration in migrations.get(_code(spec), ()) if spec.name not in runs else ():
+            if spec.name in needed and spec.name in _reached(edges, [migration]):
+                continue  # they would wait for each other
             before = old.get(spec.name) or old.get(migration)
             if before is not None and _code(before.spec) != _code(spec):
                 edges[spec.name][migration] = _COMPLETED

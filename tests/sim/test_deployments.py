@@ -537,3 +537,24 @@ async def test_a_deployment_fails_if_its_migration_reaches_the_time_limit(cluste
     ended = await cluster.deploy(replace(stack(2), services=(db, migrate, web)))
     assert ended.state == "failed"
     assert "has reached its time limit of 1m" in ended.error
+
+
+@pytest.mark.parametrize(("needs", "awaits"), [("", ("s_migrate",)), ("worker:started", ())])
+async def test_a_service_with_the_image_of_a_migration_waits_unless_that_needs_it(
+    cluster, needs, awaits
+):
+    def with_worker(version):
+        db, _, web = stack(version).services
+        worker = replace(service("migrate", version), name="s_worker")
+        smoke = replace(
+            service("smoke", 1, "worker:started"),
+            mode=ServiceMode(replicated_job=ReplicatedJob()),
+            update_config=None,
+        )
+        migrate = service("migrate", version, needs)
+        return replace(stack(version), services=(db, migrate, web, worker, smoke))
+
+    await cluster.deploy(with_worker(1))
+    assert (await cluster.deploy(with_worker(2))).state == "succeeded"
+    steps = history.of(cluster.store.view(), "s")[0].steps
+    assert [step.awaits for step in steps if step.name == "s_worker"] == [awaits]
