@@ -20,7 +20,7 @@ from common.model.secret import Config, Secret
 from common.model.service import ReplicatedService, Service, ServiceMode, ServiceSpec
 from common.model.stack import Stack, StackPart, StackSpec
 from common.spec_diff import described
-from manager.specs import extensions, revisions
+from manager.specs import extensions, pull_credentials, revisions
 from manager.specs.stacks import of_stack
 from manager.store.view import View
 
@@ -110,8 +110,18 @@ def for_rollback(view: View, deployment: Deployment) -> StackSpec:
             "deploy that version's files again instead"
         )
 
+    # A removed service has lost its login, but another one may use the same repository.
+    present = {one.spec.name: one for one in of_stack(view, stack.name, Service)}
+    credentials = {
+        spec.name: auth
+        for spec in stack.services
+        if spec.name not in present
+        for other in present.values()
+        if (auth := pull_credentials.found(other, spec.task_template)) is not None
+    }
     return replace(
         stack,
+        credentials=credentials,
         services=tuple(map(_without_scale, stack.services)),
         secrets=tuple(replace(one, data=data(Secret, one.name)) for one in stack.secrets),
         configs=tuple(replace(one, data=data(Config, one.name)) for one in stack.configs),

@@ -558,3 +558,12 @@ async def test_a_service_with_the_image_of_a_migration_waits_unless_that_needs_i
     assert (await cluster.deploy(with_worker(2))).state == "succeeded"
     steps = history.of(cluster.store.view(), "s")[0].steps
     assert [step.awaits for step in steps if step.name == "s_worker"] == [awaits]
+
+
+async def test_a_rollback_of_a_renamed_service_keeps_its_login(cluster):
+    login, (db, migrate, web) = RegistryAuth(username="ci", password="x"), stack(2).services
+    await cluster.deploy(replace(stack(1), credentials={"s_web": login}))
+    renamed = replace(stack(2), services=(db, migrate, replace(web, name="s_app")))
+    await cluster.deploy(replace(renamed, credentials={"s_app": login}))
+    assert (await cluster.roll_back()).state == "succeeded"
+    assert [one.auth for one in cluster.api.services.get("s_web").credentials] == [login]
