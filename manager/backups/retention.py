@@ -46,7 +46,7 @@ def expired(plan: BackupPlan, snapshots: Iterable[Snapshot]) -> list[Snapshot]:
         for new, old in itertools.pairwise(versions):
             is_loss = new.key != old.key or new.size < old.size / 2
             if is_loss and versions[0].made_at - new.made_at < BEFORE_LOSS:
-                kept.add(old.id)
+                kept |= {old.id, new.id}  # only `new` shows the loss and its time to later calls
         for unit, count in counts.items():
             newest: dict[str, str] = {}
             for one in versions:

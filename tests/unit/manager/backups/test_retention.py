@@ -40,3 +40,16 @@ def test_gaps_and_empty_versions_cost_no_good_one(seed):
         assert full in kept
         assert set(days[-7:]) <= {one.made_at.date() for one in kept}
         assert len([one for one in kept if at - one.made_at >= retention.RECENT]) <= 7 + 4 + 6 + 3
+
+
+@pytest.mark.parametrize("later_size", [40, 60])
+def test_the_version_before_a_loss_stays_for_30_days(later_size):
+    plan, kept = BackupPlan(id="p", kit=KIT, schedule="@daily", keep="3d"), []
+    for day, size in enumerate([100, 40, *[later_size] * 35]):
+        at = START + dt.timedelta(days=day)
+        kept.append(
+            Snapshot(id=str(day), name="v", made_at=at, size=size, cluster_id="c", plan_id="p")
+        )
+        expired = retention.expired(plan, kept)
+        kept = [one for one in kept if one not in expired]
+        assert (kept[0].size == 100) == (day <= 30)
