@@ -4,6 +4,7 @@ A volume's record keeps its copy on the lost node until the files are back. So t
 is left to do, and services wait for a volume that has no backup, as for any removed node.
 """
 
+import contextlib
 import enum
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -214,21 +215,20 @@ def choose(
     ]
     found = []
     for group in ([target.name for target in one] for one in coverage.groups(left)):
-        version = wanted.of(group)
-        among = snapshots if _is_exact(version) else own
-        try:
-            found += _of_one_version(plan, among, group, version)
-        except NotFound as error:
-            raise NotFound(
-                f"{listed(group)} has no version {version!r}. {other_versions(own, min(group))}"
-            ) from error
+        by_version: dict[str, list[str]] = {}
+        for name in group:
+            by_version.setdefault(wanted.by_name.get(name) or wanted.of(group), []).append(name)
+        for version, names in by_version.items():
+            among = snapshots if _is_exact(version) else own
+            # This fails if they were not backed up together.
+            with contextlib.suppress(Conflict, NotFound):
+                found.append(versions.choose(plan, among, names, version))
+                continue
+            for name in names:
+                try:
+                    found.append(versions.choose(plan, among, [name], version))
+                except NotFound as error:
+                    raise NotFound(
+                        f"{name} has no version {version!r}. {other_versions(own, name)}"
+                    ) from error
     return found
-
-
-def _of_one_version(
-    plan: BackupPlan, snapshots: Sequence[Snapshot], names: Collection[str], version: str
-) -> list[dict[str, Snapshot]]:
-    try:
-        return [versions.choose(plan, snapshots, names, version)]
-    except Conflict:  # they were not backed up together the last time
-        return [versions.choose(plan, snapshots, [name], version) for name in sorted(names)]

@@ -255,3 +255,23 @@ def test_the_newest_state_is_chosen_unless_a_copy_of_the_cluster_has_made_it() -
         choose_state([snapshot("a")], latest)
     with pytest.raises(Conflict, match="as in a drill"):
         choose_state([*own, snapshot(CLUSTER, 2, "drill"), snapshot(CLUSTER, 0, "drill")], latest)
+
+
+async def test_each_volume_of_a_service_gets_the_version_that_is_named_for_it() -> None:
+    async with asyncio.TaskGroup() as group:
+        world = Lost(group)
+        await world.begin()
+        try:
+            mounts = tuple(Mount(type="volume", source=name, target=f"/{name}") for name in "ab")
+            container = ContainerSpec(image="db:1", mounts=mounts)
+            await world.api.services.create(build.service("db", container_spec=container).spec)
+            await world.lose("n1")
+            a, b = snapshot("a"), snapshot("b", 1)
+            world.snapshots.remove(snapshot("b"))
+            with pytest.raises(NotFound, match="--restore-version b=") as refusal:
+                await world.recover(f"a={a.made_at.date()}")
+            await world.recover(f"a={a.made_at.date()}", str(refusal.value).split()[-1])
+            [plan] = world.store.view().find(BackupPlan)
+            assert plan.recovery.volumes == {"a": a.made_at, "b": b.made_at}
+        finally:
+            await world.end_term()
