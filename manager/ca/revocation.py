@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from common.model.cluster import Cluster
 from common.model.node import Node, Role
 from common.protocol.dispatcher import Revoked
-from manager.ca.certificates import BACK_DATE, NODE_LIFE
+from manager.ca.certificates import BACK_DATE, NODE_LIFE, ROOT_LIFE
 from manager.store.view import View
 
 # After the certificate of a removed node has expired, the node is refused for this time, because
@@ -67,8 +67,14 @@ def was_manager(cluster: Cluster, node_id: str) -> bool:
 def _with_entry(cluster: Cluster, key: str, now: dt.datetime) -> Cluster:
     # The node's certificate may be from a time when `node_cert_expiry` still had its default.
     life = max(dt.timedelta(microseconds=cluster.spec.ca_config.node_cert_expiry / 1000), NODE_LIFE)
+    if _is_external(cluster):  # such an authority chooses the lifetime itself
+        life = max(life, ROOT_LIFE)
     until = now + life + EXPIRY_MARGIN
     return replace(cluster, removed_nodes=cluster.removed_nodes | {key: until.isoformat()})
+
+
+def _is_external(cluster: Cluster) -> bool:
+    return bool(cluster.spec.ca_config.external_cas) or not cluster.root_ca.key
 
 
 def revoked(view: View, now: dt.datetime) -> Revoked:
@@ -87,7 +93,7 @@ def revoked(view: View, now: dt.datetime) -> Revoked:
         elif (node := view.get(Node, node_id)) is None or node.role is not Role.MANAGER:
             demoted.add(node_id)
     # It is unknown how long before their issue the certificates of external authorities begin.
-    is_external = cluster.spec.ca_config.external_cas or not cluster.root_ca.key
+    is_external = _is_external(cluster)
     return Revoked(
         removed=tuple(sorted(removed)),
         demoted=tuple(sorted(demoted - removed)),

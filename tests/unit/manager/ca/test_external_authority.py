@@ -14,7 +14,8 @@ from common.crypto.csr import new_csr
 from common.crypto.tls import Identity
 from common.errors import Invalid, Unavailable
 from common.model.cluster import ExternalCA, RootCA
-from manager.ca import certificates, external
+from manager.ca import certificates, external, revocation
+from tests.support import build
 
 NOW = dt.datetime.now(dt.UTC)
 ROOT, OTHER = (certificates.new_root("c", NOW) for _ in range(2))
@@ -102,3 +103,11 @@ def test_each_root_certificate_has_its_own_external_cas() -> None:
     known = [ExternalCA(url="a"), ExternalCA(url="b", ca_cert=OTHER[0].decode())]
     assert external.urls(ca, known) == ["a"]
     assert external.urls(ca, known, OTHER[0].decode()) == ["b"]
+
+
+def test_a_removed_node_stays_revoked_whatever_lifetime_the_authority_has_chosen() -> None:
+    ca = RootCA(certificate=ROOT[0].decode(), key="", join_token_worker="", join_token_manager="")
+    cluster = revocation.with_removed(
+        msgspec.structs.replace(build.cluster(), root_ca=ca), "n1", NOW
+    )
+    assert dt.datetime.fromisoformat(cluster.removed_nodes["n1"]) > NOW + certificates.ROOT_LIFE
