@@ -74,7 +74,7 @@ def shown(view: View, routed: RoutedHost, now: dt.datetime) -> ShownCertificate:
         state = "off"
     else:
         is_valid = found.directory == account.directory and now < found.renew_at
-        state = "failing" if found.status else "valid" if is_valid else "ordering"
+        state = "valid" if is_valid else "failing" if found.status else "ordering"
         order_at = found.renew_at if is_valid else schedule.next_step(found, account)[0]
     has_one = found.not_after != ZERO_TIME
     return ShownCertificate(

@@ -330,3 +330,12 @@ async def test_an_authority_that_does_not_answer_is_not_stored(world):
     with pytest.raises(Unavailable, match="nothing was changed"):
         await world.enable("https://other.test/")
     assert account.shown_account(world.store.view()).directory == DIRECTORY
+
+
+async def test_the_failure_of_an_authority_that_was_left_is_not_reported(world):
+    await world.lead(60)
+    world.refusals["place", APP] = Failure("no", is_final=True)
+    for directory, state in ("https://other.test/", "failing"), (DIRECTORY, "valid"):
+        await world.enable(directory)
+        await world.lead(60)
+        assert world.states() == {APP: state}
