@@ -17,7 +17,7 @@ import msgspec
 
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.clock import Clock
-from common.crypto import tls
+from common.crypto import der, tls
 from common.crypto.csr import new_csr
 from common.crypto.tls import Certificate, Credentials, Identity
 from common.errors import Forbidden, Invalid, NodeRemoved, ShoalError, Unavailable
@@ -38,6 +38,7 @@ RENEWAL_RETRY_S = 60.0  # wait this long after a failed renewal
 # Wait this long after a failed renewal if the certificate has expired. This is short, because an
 # expired certificate can only be renewed, and is useless otherwise.
 EXPIRED_RETRY_S = 5.0
+ROOT_NOTICE = dt.timedelta(days=90)  # a user's own root may last only a year, and nothing renews it
 ROTATION_RETRY_S = 5.0  # wait this long after a failed change of the trusted roots
 CLOCK_LOOK_S = 60.0  # check this often whether to renew: wall clocks jump, and see `renew_soon`
 OVERDUE = 0.85  # part of a certificate's lifetime after which its renewal must have failed
@@ -147,12 +148,18 @@ class SecurityConfig:
     @property
     def warnings(self) -> tuple[str, ...]:
         start, end = self.certificate.not_before, self.certificate.not_after
-        if self._clock.now() < start + (end - start) * OVERDUE:
-            return ()
-        return (
-            "this node's certificate was not renewed, and is valid only until "
-            f"{end:%Y-%m-%d %H:%M} UTC; its log says why: journalctl -u shoald | grep renew",
-        )
+        now, root_end, found = self._clock.now(), der.lifetime(self._issuer)[1], []
+        if now >= start + (end - start) * OVERDUE:
+            found.append(
+                "this node's certificate was not renewed, and is valid only until "
+                f"{end:%Y-%m-%d %H:%M} UTC; its log says why: journalctl -u shoald | grep renew"
+            )
+        if root_end - now < ROOT_NOTICE:
+            found.append(
+                f"the cluster's root certificate is valid only until {root_end:%Y-%m-%d %H:%M} "
+                "UTC, and then nodes cannot connect; replace it before: shoal swarm ca --rotate"
+            )
+        return tuple(found)
 
     async def ask(self, kind: type[T], path: str, body: object) -> T:
         """Send a request to one manager after another, and return the first answer.

@@ -6,9 +6,11 @@ import datetime as dt
 import itertools
 import random
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from common.crypto import der
 from common.crypto.tls import Certificate, Identity
 from common.errors import Unavailable
 from node.membership.credentials.identity import IdentityFiles
@@ -108,3 +110,19 @@ async def test_an_overdue_renewal_is_reported_before_the_certificate_expires(
     assert trust.warnings == ()
     await asyncio.sleep(0.05 * life.total_seconds())
     assert "certificate was not renewed" in trust.warnings[0]
+
+
+@pytest.mark.parametrize(("days_left", "is_reported"), [(91, False), (89, True)])
+async def test_the_end_of_the_root_certificate_is_reported_in_time(
+    tmp_path: Path, days_left: int, is_reported: bool
+) -> None:
+    now = der.lifetime(HELD.root)[1] - dt.timedelta(days=days_left)
+    trust = SecurityConfig(
+        credentials=HELD,
+        files=IdentityFiles(tmp_path),
+        managers=list,
+        clock=Mock(now=lambda: now),
+        rng=random.Random(1),
+    )
+    await trust.close()
+    assert any("shoal swarm ca --rotate" in text for text in trust.warnings) is is_reported
