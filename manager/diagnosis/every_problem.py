@@ -14,6 +14,7 @@ from common.model.task import Task
 from manager.api.manager_status import ManagerInfo
 from manager.diagnosis.backup_problems import backup_problems
 from manager.diagnosis.certificate_problems import certificate_problems, visit_problems
+from manager.diagnosis.crash_problems import crash_problems
 from manager.diagnosis.deployment_problems import deployment_problems
 from manager.diagnosis.path_problems import concerns
 from manager.diagnosis.problems import Problem, all_problems
@@ -41,7 +42,7 @@ async def every_problem(
     found = await calculate(
         view.count(Task) * view.count(Node), lambda: all_problems(view, managers, history, only)
     )
-    found += other_problems(view, now)
+    found += other_problems(view, now, history)
     if only:
         found = [problem for problem in found if _affects(problem, only)]
     routed = [only] if only else view.find(Service, routed=True)
@@ -69,8 +70,11 @@ async def request_problems(whole: View, routed: Sequence[Service], own_id: str) 
     return inside + outside
 
 
-def other_problems(view: View, now: dt.datetime) -> Iterator[Problem]:
-    """Yield the problems that the store shows apart from nodes and tasks."""
+def other_problems(
+    view: View, now: dt.datetime, history: Sequence[TimelineEntry] = ()
+) -> Iterator[Problem]:
+    """Yield the problems that depend on the time, or on other objects than nodes and tasks."""
+    yield from crash_problems(view, history, now)
     yield from certificate_problems(view, now)
     yield from deployment_problems(view, now)
     yield from volume_change_problems(view)

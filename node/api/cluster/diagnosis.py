@@ -113,7 +113,7 @@ async def _changes(manager: "Manager", clock: Clock, own_id: str) -> AsyncGenera
             with acting_as(None):  # the proxy belongs to no stack
                 whole = manager.store.view()
             now = clock.now()
-            others = [*other_problems(view, now), *routes.problems(view, whole, now)]
+            others = [*other_problems(view, now, history), *routes.problems(view, whole, now)]
             changes = await overview.update(
                 view, managers, history, others, trying_routes=routes.has_untried
             )

@@ -10,6 +10,7 @@ from common.model.node import GONE, NodeState, Role
 from common.model.service import UpdateStatus
 from common.model.task import RestartPolicy, TaskState, TaskStatus
 from manager.api.manager_status import ManagerInfo
+from manager.diagnosis.every_problem import every_problem
 from manager.diagnosis.failure_advice import ways_out
 from manager.diagnosis.problems import all_problems, manager_problems
 from manager.history.timeline import Timeline
@@ -243,3 +244,37 @@ async def test_a_node_that_has_left_is_told_to_join_again():
     node = build.node("m2", state=NodeState.DOWN)
     [problem] = await problems(replace(node, status=replace(node.status, message=GONE)))
     assert problem.remedy.startswith("let m2 join again. If it is permanently gone")
+
+
+@pytest.mark.parametrize(
+    ("crashes", "run_s", "image", "is_loop"),
+    [
+        (3, 90, "web:1", True),
+        (3, 130, "web:1", False),
+        (2, 1, "web:1", False),
+        (3, 1, "web:2", False),
+    ],
+)
+async def test_a_crash_loop_is_an_error_between_two_crashes(crashes, run_s, image, is_loop):
+    store, timeline = memory_store(), Timeline()
+    old, web = build.service("web"), build.service("web", image=image)
+    oom = TaskStatus(state=TaskState.FAILED, err="task: non-zero exit (137): out of memory")
+    # The store gives all tasks the same creation time, so these have run for a minute.
+    ended = {
+        "status": oom,
+        "desired": TaskState.SHUTDOWN,
+        "start_after": START - dt.timedelta(minutes=1),
+    }
+    tasks = [build.task(old, id=f"a{n}", node="m1", **ended) for n in range(crashes)]
+    tasks.append(build.task(web, id="b", node="m1", state=TaskState.RUNNING))
+    with store.watch() as watcher:
+        await store.update(lambda tx: [tx.put(item) for item in (build.node("m1"), web, *tasks)])
+        for event in watcher.take():
+            timeline.observe(event)
+    view, now = store.view(), START + dt.timedelta(seconds=run_s)
+    await store.close()
+    found = await every_problem(view, view, (), [*timeline], now, "m1")
+    assert [(one.severity, one.text) for one in found] == [
+        ("error", "its tasks keep failing")
+    ] * is_loop
+    assert all("out of memory" in one.reasons[0] for one in found)

@@ -1,0 +1,55 @@
+"""Finds services whose tasks keep crashing. Between two crashes, all their tasks run."""
+
+import datetime as dt
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import pairwise
+
+from common.model.service import Service
+from common.model.task import Task, TaskState
+from manager.diagnosis.problems import Problem
+from manager.diagnosis.task_advice import after_end
+from manager.history.timeline import AGE_MAX, TimelineEntry
+from manager.orchestrator.reconcile_state import TaskPlan
+from manager.store.view import View
+
+CRASHES = 3  # so many in a row, in one slot and within an hour, are a crash loop
+
+
+def crash_problems(
+    view: View, history: Iterable[TimelineEntry], now: dt.datetime
+) -> Iterator[Problem]:
+    for id in sorted({entry.id for entry in history if entry.node_id}):
+        service = view.get(Service, id)
+        if service is None or service.pending_delete or service.spec.mode.is_job:
+            continue
+        slots = TaskPlan(view.find(Task, service_id=id)).slots().values()
+        recent = (slot.tasks[-CRASHES - 1 :] for slot in slots if len(slot.tasks) > CRASHES)
+        if tasks := next((tasks for tasks in recent if _is_loop(tasks, now)), None):
+            advice = after_end(view, service, tasks, tasks[-2])
+            yield Problem(
+                severity="error",
+                kind="service",
+                id=id,
+                name=service.spec.name,
+                text="its tasks keep failing",
+                reasons=advice.reasons,
+                tried="each failure was followed by a new task",
+                remedy=advice.remedy,
+            )
+
+
+def _is_loop(tasks: Sequence[Task], now: dt.datetime) -> bool:
+    """Whether all `tasks` but the last have crashed, and it has not run twice as long as they."""
+    *earlier, last = tasks
+    if not last.status.state is last.desired_state is TaskState.RUNNING:
+        return False  # the missing task is reported
+    if any(task.status.state is not TaskState.FAILED or task.spec != last.spec for task in earlier):
+        return False
+    # The first one may have run for weeks. A task's end is its successor's creation, which is
+    # measured by the leader's clock.
+    longest = max(after.created_at - _start(task) for task, after in pairwise(tasks[1:]))
+    return last.created_at - tasks[1].created_at < AGE_MAX and now - _start(last) < 2 * longest
+
+
+def _start(task: Task) -> dt.datetime:
+    return task.start_after or task.created_at
