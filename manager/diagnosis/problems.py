@@ -28,7 +28,7 @@ from manager.diagnosis import (
 from manager.diagnosis.advice import Advice, counted, listed, start
 from manager.diagnosis.placement_advice import nowhere
 from manager.diagnosis.survey import Survey
-from manager.diagnosis.task_advice import advice_for, waits
+from manager.diagnosis.task_advice import advice_for, is_server, waits
 from manager.history.timeline import TimelineEntry
 from manager.orchestrator import dependencies
 from manager.orchestrator.global_services import takes_new
@@ -347,7 +347,8 @@ def _abandoned(view: View, service: Service, tasks: Sequence[Task]) -> int:
     return sum(
         takes_new(service.spec, node)
         for slot in TaskPlan(tasks).slots().values()
-        if not slot.active and slot.latest.status.state in (TaskState.FAILED, TaskState.REJECTED)
+        if not slot.active and has_exited(slot.latest)
+        if slot.latest.status.state is not TaskState.COMPLETE or is_server(service)
         if (node := view.get(Node, slot.latest.node_id)) is not None
     )
 

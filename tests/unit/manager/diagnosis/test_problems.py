@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from common.model import port_wait
 from common.model.node import GONE, NodeState, Role
-from common.model.service import UpdateStatus
+from common.model.service import PortConfig, UpdateStatus
 from common.model.task import RestartPolicy, TaskState, TaskStatus
 from manager.api.manager_status import ManagerInfo
 from manager.diagnosis.every_problem import every_problem
@@ -278,3 +278,24 @@ async def test_a_crash_loop_is_an_error_between_two_crashes(crashes, run_s, imag
         ("error", "its tasks keep failing")
     ] * is_loop
     assert all("out of memory" in one.reasons[0] for one in found)
+
+
+@pytest.mark.parametrize(
+    ("settings", "severity"),
+    [
+        ({}, "warning"),
+        ({"image": "postgres:17"}, "error"),
+        ({"labels": {"shoal.route": "shop.test:80"}}, "error"),
+        ({"ports": [PortConfig(target_port=80)]}, "error"),
+        ({"ports": [PortConfig(target_port=80)], "global_": True}, "error"),
+    ],
+)
+async def test_a_server_that_stays_down_after_exit_code_0_is_an_error(settings, severity):
+    web = build.service(replicas=2, restart=RestartPolicy(condition="on-failure"), **settings)
+    first, second = (0, 0) if "global_" in settings else (1, 2)
+    done = build.task(
+        web, slot=first, id="a", node="m1", state=TaskState.COMPLETE, desired=TaskState.SHUTDOWN
+    )
+    up = build.task(web, slot=second, id="b", node="m2", state=TaskState.RUNNING)
+    [problem] = await problems(build.node("m1"), build.node("m2"), web, done, up)
+    assert (problem.severity, problem.text) == (severity, "1 of 2 tasks running")
