@@ -202,6 +202,7 @@ def last_ended(view: View, service: Service, tasks: Sequence[Task]) -> Task | No
     """Return the last task that ended by itself, and that no task has followed that ran.
 
     If the service has been changed since, and a new task is on its way, the end does not count.
+    Failures come first, because an end with exit code 0 may be intended.
     """
     newest = {key_of(task): task for task in sorted(tasks, key=by_age) if not waits(task)}
     coming = {key_of(task) for task in tasks if waits(task)}
@@ -213,7 +214,8 @@ def last_ended(view: View, service: Service, tasks: Sequence[Task]) -> Task | No
         if task.desired_state is not TaskState.REMOVE
         if key not in coming or not is_dirty(service, task, view.get(Node, task.node_id))
     ]
-    return max(ended, key=lambda task: task.status.timestamp, default=None)
+    failed = [task for task in ended if task.status.state is not TaskState.COMPLETE]
+    return max(failed or ended, key=lambda task: task.status.timestamp, default=None)
 
 
 def start_again(service: Service) -> Words:

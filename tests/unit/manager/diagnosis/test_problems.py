@@ -299,3 +299,15 @@ async def test_a_server_that_stays_down_after_exit_code_0_is_an_error(settings, 
     up = build.task(web, slot=second, id="b", node="m2", state=TaskState.RUNNING)
     [problem] = await problems(build.node("m1"), build.node("m2"), web, done, up)
     assert (problem.severity, problem.text) == (severity, "1 of 2 tasks running")
+
+
+async def test_a_task_that_completes_does_not_hide_the_failure_of_another():
+    web = build.service(replicas=2, restart=RestartPolicy(condition="none"))
+    failed = TaskStatus(state=TaskState.FAILED, timestamp=START)
+    done = TaskStatus(state=TaskState.COMPLETE, timestamp=START + dt.timedelta(seconds=1))
+    tasks = [
+        build.task(web, slot=slot, node="m1", status=status, desired=TaskState.SHUTDOWN)
+        for slot, status in enumerate((failed, done), 1)
+    ]
+    [problem] = await problems(build.node("m1"), web, *tasks)
+    assert problem.severity == "error"
