@@ -143,8 +143,13 @@ def for_dependencies(view: View, service: Service) -> Advice:
 
 
 def _is_stuck(view: View, service: Service) -> bool:
-    """Whether tasks of `service` fail, do not listen, or have no place. Dependencies aside."""
+    """Whether `service` has no task left, or tasks that fail, do not listen, or have no place."""
     tasks = view.find(Task, service_id=service.id)
+    is_coming = service.volume_move or extensions.parse_stored(service.spec).schedule
+    if not is_coming and all(
+        not task.desired_state.to_run or task.status.state.has_ended for task in tasks
+    ):
+        return True
     return last_ended(view, service, tasks) is not None or any(
         task.status.message == port_wait.OVERDUE or not task.status.state.has_node
         for task in tasks

@@ -311,3 +311,13 @@ async def test_a_task_that_completes_does_not_hide_the_failure_of_another():
     ]
     [problem] = await problems(build.node("m1"), web, *tasks)
     assert problem.severity == "error"
+
+
+async def test_waiting_for_a_service_that_gets_no_task_is_an_error():
+    db = build.service("db", global_=True, constraints=["node.labels.db==true"])
+    web = build.service("web", labels={"shoal.depends_on": "db:healthy"})
+    reason = "waits for service db (healthy)"
+    task = build.task(web, waits_for=reason, status=TaskStatus(state=TaskState.PENDING, err=reason))
+    found = await problems(build.node("m1"), db, web, task)
+    [problem] = [one for one in found if one.name == "web"]
+    assert (problem.severity, problem.remedy[:12]) == ("error", "fix db first")
