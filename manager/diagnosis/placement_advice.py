@@ -3,6 +3,7 @@
 import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
+from common.model.caller import restricted_caller
 from common.model.node import Availability, Node, NodeState
 from common.model.remedy import Words, alternatives, command, joined, program
 from common.model.service import Service
@@ -50,7 +51,11 @@ def without_node(survey: Survey, service: Service, tasks: Sequence[Task]) -> Adv
     # Nobody can start a node whose machine has joined again.
     present = [r for r in refusals if not successor(view, r.node.id, name_of(r.node))]
     refusals = present or refusals
-    if own := _blocked_by_own_task(survey, service, task):
+    own = _blocked_by_own_task(survey, service, task)
+    if not (own and own.passes) and _is_cause_hidden(task, refusals):
+        reason = "tasks outside of your stacks may have what it needs"
+        return Advice((reason,), ("ask an admin to run: " + command("why", service.spec.name),))
+    if own:
         return own
     if not refusals:
         return Advice(("the cluster has no node for it",), ("add a node",))
@@ -86,6 +91,14 @@ def nowhere(survey: Survey, service: Service) -> Advice:
         desired_state=TaskState.RUNNING,
     )
     return without_node(survey, service, [task])
+
+
+def _is_cause_hidden(task: Task, refusals: Sequence[Refusal]) -> bool:
+    """Whether a node that the scheduler has refused seems to fit, as the caller sees the tasks."""
+    caller = restricted_caller()
+    if caller is None or caller.has_stack("") or not task.status.err:
+        return False
+    return any(not refusal.failed for refusal in refusals)
 
 
 def _node_with_files(view: View, task: Task) -> Node | None:

@@ -6,9 +6,13 @@ import pytest
 from msgspec.structs import replace
 
 from common.model import port_wait
+from common.model.access import AccessRole, Caller
+from common.model.base import Annotations
+from common.model.caller import acting_as
 from common.model.node import GONE, NodeState, Role
 from common.model.service import PortConfig, UpdateStatus
 from common.model.task import RestartPolicy, TaskState, TaskStatus
+from manager.access.scope import ScopedView
 from manager.api.manager_status import ManagerInfo
 from manager.diagnosis.every_problem import every_problem
 from manager.diagnosis.failure_advice import ways_out
@@ -321,3 +325,23 @@ async def test_waiting_for_a_service_that_gets_no_task_is_an_error():
     found = await problems(build.node("m1"), db, web, task)
     [problem] = [one for one in found if one.name == "web"]
     assert (problem.severity, problem.remedy[:12]) == ("error", "fix db first")
+
+
+async def test_a_node_that_another_stack_has_filled_is_an_error_for_a_restricted_caller():
+    web = build.service(memory=5 * build.GIB, labels={"com.docker.stack.namespace": "shop"})
+    other = build.service("hidden", memory=5 * build.GIB)
+    refused = TaskStatus(state=TaskState.PENDING, err="no suitable node (insufficient resources)")
+    waiting = replace(
+        build.task(web, status=refused),
+        service_annotations=Annotations(name="web", labels=web.spec.labels),
+    )
+    objects = web, other, waiting, build.task(other, node="m1", state=TaskState.RUNNING)
+    store = memory_store()
+    await store.update(lambda tx: [tx.put(item) for item in (build.node("m1"), *objects)])
+    caller = Caller(name="ci", via="access", role=AccessRole.VIEW, stacks=("shop",))
+    view = ScopedView(store.view(), caller)
+    await store.close()
+    with acting_as(caller):
+        [problem] = all_problems(view, [], [])
+    assert (problem.severity, problem.remedy) == ("error", "ask an admin to run: shoal why web")
+    assert "hidden" not in str(problem)
