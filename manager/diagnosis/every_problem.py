@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from common.apart import calculate
 from common.model.alert import Alert
-from common.model.extension_labels import STACK
+from common.model.extension_labels import ROUTE, STACK
 from common.model.node import Node
 from common.model.remedy import OR, command
 from common.model.service import Service
@@ -21,6 +21,7 @@ from manager.diagnosis.problems import Problem, all_problems
 from manager.diagnosis.route_problems import tried_routes
 from manager.diagnosis.volume_change_problems import volume_change_problems
 from manager.history.timeline import TimelineEntry
+from manager.routes import proxy_service
 from manager.specs.local_volumes import names_of
 from manager.store.view import View
 
@@ -39,12 +40,17 @@ async def every_problem(
 
     `whole` also has what the caller may not see, such as the proxy. `own_id` is this node's id.
     """
-    found = await calculate(
-        view.count(Task) * view.count(Node), lambda: all_problems(view, managers, history, only)
-    )
+    steps = view.count(Task) * view.count(Node)
+    found = await calculate(steps, lambda: all_problems(view, managers, history, only))
     found += other_problems(view, now, history)
     if only:
-        found = [problem for problem in found if _affects(problem, only)]
+        # The requests below try one proxy, but visitors come through all of them.
+        proxy = proxy_service.find(view) if ROUTE in only.spec.labels else None
+        of_proxy = []
+        if proxy is not None:
+            more = await calculate(steps, lambda: all_problems(view, managers, history, proxy))
+            of_proxy = [p for p in (*more, *found) if p.id == proxy.id and p.severity == "error"]
+        found = [problem for problem in found if _affects(problem, only)] + of_proxy
     routed = [only] if only else view.find(Service, routed=True)
     found += await request_problems(whole, routed, own_id)
     return sorted(found, key=lambda problem: problem.severity)

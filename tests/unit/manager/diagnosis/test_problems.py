@@ -5,7 +5,7 @@ import datetime as dt
 import pytest
 from msgspec.structs import replace
 
-from common.model import port_wait
+from common.model import port_wait, routes
 from common.model.access import AccessRole, Caller
 from common.model.base import Annotations
 from common.model.caller import acting_as
@@ -345,3 +345,23 @@ async def test_a_node_that_another_stack_has_filled_is_an_error_for_a_restricted
         [problem] = all_problems(view, [], [])
     assert (problem.severity, problem.remedy) == ("error", "ask an admin to run: shoal why web")
     assert "hidden" not in str(problem)
+
+
+@pytest.mark.parametrize("labels", [{"shoal.route": "shop.test:80"}, {}])
+async def test_a_proxy_that_fails_on_one_node_affects_the_services_with_routes(labels, monkeypatch):
+    async def answered(*_):
+        return []
+
+    monkeypatch.setattr("manager.diagnosis.every_problem.request_problems", answered)
+    web = build.service(replicas=0, labels=labels)
+    proxy = build.service(routes.PROXY, global_=True, networks=[routes.NETWORK_ID])
+    up = build.task(proxy, slot=0, id="a", node="m1", state=TaskState.RUNNING)
+    failed = build.task(proxy, slot=0, id="b", node="m2", state=TaskState.REJECTED)
+    objects = build.node("m1"), build.node("m2"), web, proxy, up, failed
+    store = memory_store()
+    await store.update(lambda tx: [tx.put(item) for item in objects])
+    view = store.view()
+    await store.close()
+    found = await every_problem(view, view, (), (), START, "m1", only=web)
+    errors = [one.name for one in found if one.severity == "error"]
+    assert errors == [routes.PROXY] * len(labels)
