@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from common.apart import calculate
 from common.errors import Conflict, Invalid, NotFound
+from common.model.extension_labels import RUN_OF
 from common.model.image import RegistryAuth
 from common.model.node import NodeDescription
 from common.model.secret import Config, ConfigSpec, Secret, SecretSpec
@@ -155,7 +156,9 @@ def _context(task: Task, node: NodeDescription, specs: _Specs) -> Context:
         "secret": {one.file.name: texts[one.secret_id] for one in spec.secrets if one.file},
         "config": {one.file.name: texts[one.config_id] for one in spec.configs if one.file},
     }
-    return Context(plain.fields, plain.labels, calls)
+    # A one-off command needs the same files as its service.
+    name = task.service_annotations.labels.get(RUN_OF, task.service_annotations.name)
+    return Context({**plain.fields, ".Service.Name": name}, plain.labels, calls)
 
 
 def _text(name: str, data: bytes) -> str:

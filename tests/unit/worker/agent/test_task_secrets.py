@@ -3,8 +3,10 @@
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 
 from common.errors import Conflict, Invalid
+from common.model.base import Annotations
 from common.model.node import NodeDescription
 from common.model.secret import Config, ConfigSpec, Driver, Secret, SecretSpec
 from common.model.task import (
@@ -143,3 +145,10 @@ async def test_a_secret_that_arrives_at_the_last_moment_can_be_used(
     answers = iter([wanted(consumer), wanted(consumer), []])
     monkeypatch.setattr(files, "_lacking", lambda _: next(answers))
     await files.ready(consumer)
+
+
+async def test_a_one_off_command_gets_the_name_of_its_service_in_templates() -> None:
+    job = Annotations(name="web-run-k3x9a1", labels={"shoal.run.of": "web"})
+    files, run = TaskFiles(), replace(task(configs=("app",)), service_annotations=job)
+    files.take(Assign(sequence=1, configs=(config("app", b"db={{.Service.Name}}"),)), [run])
+    assert await files.contents(run, NODE) == [b"db=web"]
