@@ -135,7 +135,7 @@ class SecretsAndConfigs(Generic[K, S]):
     async def renew(self, ref: str, spec: S) -> Renewed:
         """Store the data of `spec` as the next version of a secret or config.
 
-        The services that use its current version are updated. If only the labels have changed,
+        The services that use any of its versions are updated. If only the labels have changed,
         there is no new version. If `spec` has no labels or templating, those of the old version are
         kept. Raises Invalid and NotFound.
         """
@@ -161,6 +161,9 @@ class SecretsAndConfigs(Generic[K, S]):
                 route_checks.users_of(tx, old) if isinstance(old, Secret) else []
             )
             renewed = self.put(tx, old, full)
+            if renewed.id == old.id:  # the user may be repeating an update that has failed
+                behind = secret_versions.hand_out(tx, old, old, self._clock.now())
+                renewed = replace(renewed, services=tuple(service.id for service in behind))
             route_checks.check(tx, routed)
             return renewed
 

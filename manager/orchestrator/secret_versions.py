@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from common.errors import Invalid
 from common.model.deployment import Deployment
+from common.model.extension_labels import STACK
 from common.model.secret import Config, Secret
 from common.model.service import Service, ServiceSpec
 from common.model.task import ConfigReference, SecretReference, Task, TaskSpec
@@ -97,14 +98,33 @@ def succeed(
     Return these services as they were before the change. Jobs are not started again. Their next
     tasks get the new data. The services with the ids in `spared` keep `old`.
     """
-    # After a failed deployment, services can still have the version of an earlier one.
-    versions: list[K] = tx.find(type(old), versions_of=old.spec.name)
-    ids = {one.id for one in versions if tx.has(Deployment, file=one.id)} - {new.id} | {old.id}
-    found = {user.id: user for one in versions if one.id in ids for user in users_of(tx, one)}
-    users = [service for service in found.values() if service.id not in spared]
     retire(tx, old)
     tx.put(new)
+    return hand_out(tx, old, new, now, spared)
+
+
+def hand_out(
+    tx: Tx, old: K, new: K, now: dt.datetime, spared: Collection[str] = ()
+) -> list[Service]:
+    """Update the services that have another version of `old` to `new`, and return them.
+
+    `new` may be `old` itself. An update to it that is paused continues.
+    """
+    # After a rollback or a failed deployment, services can still have an earlier version. One of
+    # another stack has only had the same name.
+    versions: list[K] = [
+        one
+        for one in tx.find(type(old), versions_of=old.spec.name)
+        if one.spec.labels.get(STACK) == old.spec.labels.get(STACK)
+        or tx.has(Deployment, file=one.id)
+    ]
+    ids = {one.id for one in versions} - {new.id}
     cause = f"{type(new).__name__.lower()} {new.spec.name}, version {new.data_version}"
+    found = {user.id: user for one in versions if one.id in ids for user in users_of(tx, one)}
+    for user in users_of(tx, new):
+        if update.is_paused(user) and revisions.present(user).cause == cause:
+            found[user.id] = user
+    users = [service for service in found.values() if service.id not in spared]
     for service in users:
         spec = _referring(
             service.spec,

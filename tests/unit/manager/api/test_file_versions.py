@@ -164,3 +164,33 @@ async def test_the_record_of_a_stack_is_deleted_after_its_last_service(world: Wo
     await collect(world, loop, NOW + PERIOD)
     await collect(world, loop, NOW + PERIOD + PAUSE)
     assert not world.store.view().count(Stack)
+
+
+@pytest.mark.parametrize("data", [b"opal", b"corrected"])
+async def test_a_renewed_secret_reaches_a_service_that_was_rolled_back(
+    world: World, data: bytes
+) -> None:
+    old = await world.api.secrets.create(KEY)
+    await world.api.services.create(using(old.id))
+    await world.api.secrets.renew("key", SecretSpec(data=b"opal"))
+    web = world.api.services.get("web")
+    await world.api.services.update(web.id, web.version.index, web.spec, rollback="previous")
+    renewed = await world.api.secrets.renew("key", SecretSpec(data=data))
+    assert (renewed.services, secret_of(world, "web")) == ((web.id,), renewed.id)
+
+
+@pytest.mark.parametrize("image", ["", "web:2"])
+async def test_renewing_a_secret_again_continues_only_its_own_paused_update(
+    world: World, image: str
+) -> None:
+    old = await world.api.secrets.create(KEY)
+    await world.api.services.create(using(old.id))
+    new = await world.api.secrets.renew("key", SecretSpec(data=b"opal"))
+    web = world.api.services.get("web")
+    if image:
+        web = await world.api.services.update(web.id, web.version.index, using(new.id, image))
+    await world.put(replace(web, update_status=UpdateStatus(state="paused")))
+    renewed = await world.api.secrets.renew("key", SecretSpec(data=b"opal"))
+    after = world.api.services.get("web")
+    assert bool(renewed.services) == (after.update_status is None) == (not image)
+    assert (after.spec, after.previous_spec) == (web.spec, web.previous_spec)
