@@ -37,6 +37,8 @@ from manager.orchestrator import conflicts, secret_versions
 from manager.routes import checks as route_checks
 from manager.routes.proxy_service import with_start_first
 from manager.specs import cluster_volumes, pull_credentials, sight
+from manager.specs.backup_names import backup_name
+from manager.specs.backup_template import template_of
 from manager.specs.lookup import not_found
 from manager.specs.stacks import KINDS, P, Part, living, names, of_stack
 from manager.specs.swarm_reading import as_swarm_reads
@@ -376,7 +378,9 @@ def _check_unused(view: View, part: Network | Secret | Config) -> None:
     if isinstance(part, Secret):
         found += route_checks.users_of(view, part)
     users = [
-        sight.named(service) for service in found if not (service.pending_delete or is_run(service))
+        sight.named(service)
+        for service in found
+        if not (service.pending_delete or is_run(service) or _follows_others(view, service))
     ]
     if isinstance(part, Secret):
         volumes = cluster_volumes.volumes_with(view, part.spec.name)
@@ -387,6 +391,15 @@ def _check_unused(view: View, part: Network | Secret | Config) -> None:
             f"{', '.join(dict.fromkeys(users))}, so it cannot leave the stack; change or remove "
             "that first"
         )
+
+
+def _follows_others(view: View, job: Service) -> bool:
+    """Whether `job` is a backup job that the leader will remove, or copy from its template."""
+    name = job.spec.labels.get(extension_labels.BACKUP_OF, "")
+    return job.spec.name == backup_name(name) and all(
+        extension_labels.BACKUP not in one.spec.labels or template_of(view, one) is not None
+        for one in view.find(Service, name=name)
+    )
 
 
 @contextlib.contextmanager

@@ -16,12 +16,21 @@ from common.config import DaemonConfig
 from common.errors import Conflict, Invalid, NotFound, NotSupported
 from common.model import extension_labels
 from common.model.image import RegistryAuth
+from common.model.mounts import Mount
 from common.model.network import Network, NetworkSpec
 from common.model.secret import ConfigSpec, Secret, SecretSpec
-from common.model.service import GlobalService, Service, ServiceMode, ServiceSpec, UpdateConfig
+from common.model.service import (
+    GlobalService,
+    ReplicatedJob,
+    Service,
+    ServiceMode,
+    ServiceSpec,
+    UpdateConfig,
+)
 from common.model.stack import StackSpec
 from common.model.task import ContainerSpec, FileTarget, PortConfig, SecretReference, TaskState
 from common.model.volume import VolumeSecret
+from manager.volume_backups.backup_spec import backup_job
 from node.api.cluster.stacks import StackRoutes
 from tests.support import build
 from tests.unit.manager.api.conftest import World
@@ -248,3 +257,24 @@ async def test_a_secret_without_data_keeps_the_deployed_data_only_if_asked(world
         await deployed(world, shop(secrets=empty))
     with pytest.raises(Invalid, match="without Data"):
         await deployed(world, shop(kept_secrets=(KEY.name,)))
+
+
+@pytest.mark.parametrize("keeps_backups", [True, False])
+async def test_a_backup_job_does_not_keep_what_its_template_has_given_up(
+    world: World, *, keeps_backups: bool
+) -> None:
+    mounts = (Mount(type="volume", source="s_data", target="/data"),)
+    labels = {extension_labels.BACKUP: "0 3 * * *", extension_labels.BACKUP_BY: "restic"}
+    container = ContainerSpec(image="db:1", mounts=mounts)
+    db = build.service("s_db", container_spec=container, labels=labels).spec
+    restic = replace(web("s_restic"), mode=ServiceMode(replicated_job=ReplicatedJob()))
+    await deployed(world, shop(db, restic))
+    stored = world.api.services.get
+    job = backup_job(stored("s_db"), stored("s_restic").spec, ["n1"])
+    await world.put(Service(id="job", spec=job))
+    with pytest.raises(Conflict, match="in use by service s_db-backup"):  # the job would stay
+        await deployed(world, shop(db, networks=(), secrets=()))
+    plain = replace(restic, task_template=build.task_spec())
+    services = (db, plain) if keeps_backups else (replace(db, labels={}),)
+    changes = await deployed(world, shop(*services, networks=(), secrets=()))
+    assert changes[-2:] == ["remove s_net", "remove s_key"]
