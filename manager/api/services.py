@@ -218,7 +218,7 @@ class Services:
             now = self._clock.now()
             if back:
                 changed = _rolled_back(tx, service, rollback_to, now)
-                changed = _run_again(service, changed, now)
+                changed = _run_again(changed, now, forced=False)
                 tx.put(_with_credentials(changed, service, auth, auth_from))
             else:
                 changed = put_changed(tx, service, spec, now, auth, auth_from)
@@ -312,7 +312,8 @@ def put_changed(
     """
     changed = _updated(tx, service, spec, now)
     if changed is not service:
-        changed = _run_again(service, changed, now)
+        forced = service.spec.task_template.force_update != spec.task_template.force_update
+        changed = _run_again(changed, now, forced=forced)
     return tx.put(_with_credentials(changed, service, auth, auth_from))
 
 
@@ -434,7 +435,7 @@ def _first_run(spec: ServiceSpec, now: dt.datetime) -> JobStatus | None:
     return JobStatus() if scheduled else JobStatus(last_execution=now)
 
 
-def _run_again(old: Service, service: Service, now: dt.datetime) -> Service:
+def _run_again(service: Service, now: dt.datetime, *, forced: bool) -> Service:
     """Return the changed `service`. If it is a job, start a new run.
 
     A job with a schedule waits for its next time, unless the user forces a run.
@@ -443,7 +444,6 @@ def _run_again(old: Service, service: Service, now: dt.datetime) -> Service:
     if status is None:
         return service
     status = replace(status, next_execution=None)
-    forced = old.spec.task_template.force_update != service.spec.task_template.force_update
     schedule = extensions.parse_stored(service.spec).schedule
     if schedule is None or forced:
         status = run_again(status, now, schedule)

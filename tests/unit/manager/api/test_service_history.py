@@ -154,3 +154,13 @@ async def test_fewer_revisions_of_large_specs_are_kept(world: World) -> None:
     packed = [one.packed for one in world.api.services.get("web").revisions]
     assert 2 <= len(packed) < 10
     assert sum(map(len, packed)) <= revisions.KEPT_BYTES
+
+
+async def test_a_rollback_across_a_forced_run_does_not_start_a_scheduled_job(world: World) -> None:
+    mode = ServiceMode(replicated_job=ReplicatedJob())
+    job = replace(spec(labels={"shoal.schedule": "0 3 1 * *"}), mode=mode)
+    await world.api.services.create(job)
+    tried = replace(job, task_template=build.task_spec("web:2", force_update=1))
+    forced = await updated(world, tried)
+    back = await updated(world, job, rollback="previous")
+    assert (image(back.spec), back.job_status) == ("web:1", forced.job_status)
