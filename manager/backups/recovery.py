@@ -234,7 +234,9 @@ def _choose_successors(lost: Sequence[str], new_ids: Sequence[str], tx: Tx) -> N
     _, recovery = recovery_of(tx)
     # A volume may have been waiting for a removed node when the backup was made.
     homes = {record.home for record in records.every(tx) if lost_home(tx, record)}
-    gone = [source_of(tx, id) for id in sorted({*lost, *homes} - recovery.successors.keys())]
+    removed = {id for id in recovery.successors.values() if tx.get(Node, id) is None}
+    ids = {*lost, *homes, *removed} - recovery.successors.keys()
+    gone = [source_of(tx, id) for id in sorted(ids)]
     chosen = recovery_nodes.successors(tx, gone, [source_of(tx, id) for id in new_ids])
     for old, _ in sorted(_pairs(tx, chosen)[0], key=lambda p: name_of(p[0]) != name_of(p[1])):
         if (new := tx.get(Node, chosen[old.id])) is not None:

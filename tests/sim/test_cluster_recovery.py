@@ -275,3 +275,16 @@ async def test_each_volume_of_a_service_gets_the_version_that_is_named_for_it() 
             assert plan.recovery.volumes == {"a": a.made_at, "b": b.made_at}
         finally:
             await world.end_term()
+
+
+async def test_a_new_machine_that_was_removed_gets_a_successor_too() -> None:
+    async with three_databases() as world:
+        await world.lose("m1", "m2", "m3", "spare")
+        world.damaged = {"b0"}  # as on a disk that is too small
+        with pytest.raises(Conflict, match="cannot restore b on m2"):
+            await world.recover()
+        small = world.new.pop(1)
+        small.is_on, world.damaged = False, set()
+        await world.api.nodes.remove(small.node_id, force=True)
+        await world.recover()
+        assert sorted(world.starts) == sorted(DATA.items())
