@@ -12,7 +12,7 @@ from common.model.cluster import Cluster
 from common.model.deployment import RUNNING, Deployment, Step
 from common.model.node import Node, Role
 from common.model.service import Service
-from common.model.task import Task
+from common.model.task import Task, TaskState
 from common.model.volume import is_path
 from manager.backups.recovery_volumes import listed, missing
 from manager.backups.repository import needed_plan
@@ -55,12 +55,24 @@ def unready(view: View, now: dt.datetime) -> dict[str, Progress]:
     for service in view.find(Service):
         if service.pending_delete or service.spec.mode.is_job:
             continue
-        one = progress.of_service(view, service, now)
-        # After an update that was paused before the backup, the old spec may serve well.
-        running = any(nodes.is_placed(task) for task in view.find(Task, service_id=service.id))
-        if not one.is_ready and not (update.is_paused(service) and running):
+        look = _of_paused if update.is_paused(service) else progress.of_service
+        if not (one := look(view, service, now)).is_ready:
             found[service.spec.name] = one
     return found
+
+
+def _of_paused(view: View, service: Service, now: dt.datetime) -> Progress:
+    """After an update that was paused before the backup, the old spec may serve well."""
+    tasks = view.find(Task, service_id=service.id)
+    if not any(task.desired_state.to_run for task in tasks):
+        return progress.of_service(view, service, now)
+    is_ready = any(
+        task.status.state is task.desired_state is TaskState.RUNNING
+        and now - task.updated_at >= progress.STABLE
+        for task in tasks
+    )
+    text = "its update is paused, and no task runs"
+    return Progress(text, is_ready=is_ready, service=service, tasks=tasks)
 
 
 def _lacks(view: View) -> Iterator[str]:

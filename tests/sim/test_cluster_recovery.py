@@ -22,15 +22,16 @@ from common.model.backups import (
 )
 from common.model.mounts import Mount, VolumeOptions
 from common.model.node import Node
-from common.model.service import Service, UpdateConfig
-from common.model.task import ContainerSpec
+from common.model.service import Service, UpdateConfig, UpdateStatus
+from common.model.task import ContainerSpec, TaskState
 from common.protocol.backups import LIST, BackupResult
 from common.protocol.local_volumes import BACKUPS, VolumeReply
 from manager.backups.recovery import ClusterRecovery
+from manager.backups.recovery_report import unready
 from manager.backups.recovery_volumes import Versions, choose_state
 from manager.specs.task_dirty import constraints
 from tests.support import build
-from tests.support.memory_proposer import START
+from tests.support.memory_proposer import START, memory_store
 from tests.support.volume_finder.cluster import Cluster
 from tests.support.volume_finder.machines import Copy, Machine
 
@@ -288,3 +289,14 @@ async def test_a_new_machine_that_was_removed_gets_a_successor_too() -> None:
         await world.api.nodes.remove(small.node_id, force=True)
         await world.recover()
         assert sorted(world.starts) == sorted(DATA.items())
+
+
+@pytest.mark.parametrize("state", [TaskState.PREPARING, TaskState.RUNNING])
+async def test_a_service_with_a_paused_update_is_awaited_until_it_runs(state: TaskState) -> None:
+    store = memory_store()
+    web = replace(build.service(), update_status=UpdateStatus(state="paused"))
+    objects = build.node("n1"), web, build.task(web, node="n1", state=state)
+    await store.update(lambda tx: [tx.put(one) for one in objects])
+    left = unready(store.view(), START + dt.timedelta(minutes=1))
+    assert [one.failure for one in left.values()] == [""] * (state is not TaskState.RUNNING)
+    await store.close()
