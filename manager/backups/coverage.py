@@ -139,6 +139,8 @@ def named(view: View, name: str, volumes: Collection[str]) -> list[str]:
     services = view.find(Service, name=name.lower())
     services = services or [s for s in view.all(Service) if users.stack_of(s.spec) == name]
     own = {volume for service in services for volume in local_volumes.names_of(service)}
+    # Slots that are empty now keep their volumes.
+    own |= {v for s in services for v in volumes if local_volumes.scope_of(s, v) is Scope.SLOT}
     if found := sorted(own.intersection(volumes)):
         return found
     names = {service.spec.name for service in services}
