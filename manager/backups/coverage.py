@@ -20,7 +20,7 @@ from common.model.service import Service
 from common.model.volume import CopyState, VolumeCopy, VolumeRecord
 from manager.backups import schedule
 from manager.backups.repository import plan_of
-from manager.specs import backup_labels, extensions, local_volumes
+from manager.specs import backup_labels, cluster_volumes, extensions, local_volumes
 from manager.specs.local_volumes import Scope
 from manager.store.view import View
 from manager.volume_rules import records, sharing, users
@@ -158,14 +158,13 @@ def uncovered(view: View) -> list[Uncovered]:
     for service in view.all(Service):
         if service.pending_delete or users.is_visitor(service.spec):
             continue
-        has_job = extensions.parse_stored(service.spec).backup is not None
         for name, reason, is_wanted in _gaps(view, service):
             earlier = found.get(name, Uncovered(name=name, services=(), reason=reason))
             found[name] = Uncovered(
                 name=name,
                 services=tuple(sorted({*earlier.services, service.spec.name})),
                 reason=earlier.reason,
-                is_wanted=earlier.is_wanted or is_wanted or (has_job and name[0] != "/"),
+                is_wanted=earlier.is_wanted or is_wanted,
             )
     for record in records.every(view):
         home = _home_with_files(record)
@@ -181,6 +180,10 @@ def _gaps(view: View, service: Service) -> Iterator[tuple[str, str, bool]]:
     binds = () if service.spec.mode.is_job else local_volumes.data_binds(service.spec.task_template)
     for path in dict.fromkeys(mount.source.rstrip("/") for mount in binds):
         yield path, "it is a bind mount; use a named volume", False
+    for mount in cluster_volumes.mounts(service.spec.task_template):
+        if not mount.read_only:
+            yield mount.source, "it is a cluster volume; back it up in its storage system", False
+    has_job = _has_job([service])
     for volume in local_volumes.volumes_of(service, local_volumes.slots_of(service)[0]):
         name, record = volume.name, records.get(view, volume.name)
         mounts = local_volumes.mounts_of(service, name, local_volumes.slots_of(service)[0])
@@ -191,12 +194,12 @@ def _gaps(view: View, service: Service) -> Iterator[tuple[str, str, bool]]:
         if is_left_out(view, name) or (is_each and all(map(backup_labels.is_left_out, mounts))):
             yield name, "it has the label shoal.backup=off", True
         elif not volume.is_plain or records.is_elsewhere(record):
-            yield name, "it has options or a driver", False
+            yield name, "it has options or a driver", has_job
         elif record.home and away:
-            yield name, f"only its home is backed up, not the files on {names_of(away)}", False
+            yield name, f"only its home is backed up, not the files on {names_of(away)}", has_job
         elif is_each:
             first = "only its home is backed up" if record.home else "it has no home"
-            yield name, f"{first}: each node has files of its own", False
+            yield name, f"{first}: each node has files of its own", has_job
 
 
 def overview(view: View, now: dt.datetime) -> BackupOverview:

@@ -20,3 +20,8 @@ async def with_database(kind: str, source: str, **more) -> View:
 async def test_a_stopped_service_means_the_volumes_of_all_its_slots() -> None:
     view = await with_database("volume", "data-{{.Task.Slot}}", replicas=0)
     assert coverage.named(view, "db", ["data-1", "data-2", "logs-2"]) == ["data-1", "data-2"]
+
+
+async def test_a_cluster_volume_is_listed_as_without_a_backup() -> None:
+    view = await with_database("cluster", "disk")
+    assert [(one.name, one.is_wanted) for one in coverage.uncovered(view)] == [("disk", False)]
