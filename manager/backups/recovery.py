@@ -237,7 +237,10 @@ def _choose_successors(lost: Sequence[str], new_ids: Sequence[str], tx: Tx) -> N
     removed = {id for id in recovery.successors.values() if tx.get(Node, id) is None}
     ids = {*lost, *homes, *removed} - recovery.successors.keys()
     gone = [source_of(tx, id) for id in sorted(ids)]
-    chosen = recovery_nodes.successors(tx, gone, [source_of(tx, id) for id in new_ids])
+    # The choice does not know what earlier attempts have given to a machine.
+    free = [id for id in new_ids if id not in recovery.successors.values()]
+    offered = free if len(free) >= len(gone) else new_ids
+    chosen = recovery_nodes.successors(tx, gone, [source_of(tx, id) for id in offered])
     for old, _ in sorted(_pairs(tx, chosen)[0], key=lambda p: name_of(p[0]) != name_of(p[1])):
         if (new := tx.get(Node, chosen[old.id])) is not None:
             tx.put(recovery_nodes.with_labels(new, [old]))
