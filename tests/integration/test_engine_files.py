@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from common.asyncio_tasks import run_in_own_thread
 from common.errors import Conflict, Invalid, NotFound, ShoalError
 from common.model.container import ContainerCreate, HostConfig
 from tests.support.fake_node import EngineNode, engine_node
@@ -447,3 +448,24 @@ async def test_the_log_says_why_an_export_broke_off(
         [_ async for _ in chunks]
     name = engine.find(ref).name
     assert f"cannot export container {name}: /tmp/d/d" in caplog.text
+
+
+async def test_a_layer_does_not_list_old_files_of_a_directory_created_again(
+    engine: Engine, tmp_path: Path
+) -> None:
+    ref = await container(engine, "rm -rf /srv; mkdir /srv; touch /srv/y", run=False)
+    layer, directory, base = tmp_path / "layer.tar", tmp_path / "layer", tmp_path / "base"
+    layer.write_bytes(await whole(engine.files.layer(ref)))
+    directory.mkdir()
+    (base / "srv/seed").mkdir(parents=True)
+
+    def listed() -> list[str]:
+        unpack(layer, directory, 1 << 30)
+        image = layerdiff.open_image((directory, base))
+        try:
+            return os.listdir(f"/proc/self/fd/{image}/srv")
+        finally:
+            os.close(image)
+
+    assert await run_in_own_thread(listed) == ["y"]
+    assert list(members(layer.read_bytes())) == ["srv", "srv/.wh..wh..opq", "srv/y"]

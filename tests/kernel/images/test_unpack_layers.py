@@ -333,3 +333,8 @@ def test_access_control_lists_are_kept(place: Place) -> None:
     headers = {"SCHILY.xattr.system.posix_acl_access": acl.decode(errors="surrogateescape")}
     place.unpack(tar(member("f", mode=0o640, pax_headers=headers)))
     assert os.getxattr(place.root / "f", "system.posix_acl_access") == acl
+
+
+def test_an_opaque_directory_gets_no_whiteouts(place: Place) -> None:
+    place.unpack(tar(member("a/.wh..wh..opq"), member("a/.wh.old"), member("a/new")))
+    assert os.listdir(place.root / "a") == ["new"]

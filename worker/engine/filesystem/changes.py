@@ -226,9 +226,12 @@ def write_layer(upper: Path, found: list[Change], out: IO[bytes]) -> None:
     """
     top = os.open(upper, DIRECTORY | os.O_CLOEXEC)
     links: dict[tuple[int, int], str] = {}
+    opaque = {change.path for change in found if change.opaque}
     try:
         with tar_stream(out) as tar:
             for change in found:
+                if change.kind == DELETED and change.path.rpartition("/")[0] in opaque:
+                    continue  # overlayfs would list the whiteout, as a file that cannot be opened
                 _add(tar, top, change, links)
                 # Clear tarfile's list of members, which would otherwise fill the memory.
                 tar.members = []  # type: ignore[attr-defined]

@@ -333,6 +333,9 @@ class _Layer(Tree):
             return  # ignore internal marks of aufs
         if hidden in ("", ".", ".."):
             raise Invalid(f"layer member {base!r} is an invalid mark for a deleted file")
+        with contextlib.suppress(OSError):  # the directory is not opaque
+            if os.getxattr(parent, "trusted.overlay.opaque") == b"y":
+                return  # overlayfs would list the whiteout, as a file that cannot be opened
         try:
             os.mknod(hidden, stat.S_IFCHR | 0o600, os.makedev(0, 0), dir_fd=parent)
         # This layer has a new file of that name, which hides the old one anyway.
