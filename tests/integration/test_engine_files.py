@@ -8,6 +8,7 @@ import contextlib
 import io
 import os
 import stat
+import subprocess
 import tarfile
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -469,3 +470,19 @@ async def test_a_layer_does_not_list_old_files_of_a_directory_created_again(
 
     assert await run_in_own_thread(listed) == ["y"]
     assert list(members(layer.read_bytes())) == ["srv", "srv/.wh..wh..opq", "srv/y"]
+
+
+@pytest.mark.parametrize("run", [True, False])
+async def test_a_copy_has_the_files_of_mounts_within_a_bind(
+    engine: Engine, tmp_path: Path, run: bool
+) -> None:
+    disk = tmp_path / "bound/disk"
+    disk.mkdir(parents=True)
+    await run_in_own_thread(lambda: subprocess.check_call(["mount", "-t", "tmpfs", "disk", disk]))
+    try:
+        host = HostConfig(binds=(f"{disk.parent}:/data",), tmpfs={"/data/scratch": ""})
+        ref = await container(engine, "touch /data/disk/f /data/scratch/t", run, host_config=host)
+        found = await get(engine, ref, "/data")
+    finally:
+        await run_in_own_thread(lambda: subprocess.check_call(["umount", "-l", disk]))
+    assert list(found) == ["data", "data/disk", "data/disk/f", "data/scratch"]

@@ -86,13 +86,13 @@ class Files:
         Raises NotFound, Invalid, Conflict, Unavailable.
         """
         container = self._find(ref)
-        volumes = frozenset(
-            point.destination for point in container.record.mounts if point.type != "tmpfs"
-        )
+        mounts = container.record.mounts
+        volumes = frozenset(point.destination for point in mounts if point.type != "tmpfs")
+        tmpfs = frozenset(point.destination for point in mounts if point.type == "tmpfs")
 
         def work(root: Root, out: IO[bytes]) -> None:
             with _closing(root.open()) as fd, _name_container(container):
-                tar_writer.pack(fd, path, out, volumes, root.ids)
+                tar_writer.pack(fd, path, out, volumes, root.ids, tmpfs)
 
         async with contextlib.AsyncExitStack() as stack:
             await stack.enter_async_context(self._slots)

@@ -162,12 +162,18 @@ def go_mode(mode: int) -> int:
 
 
 def pack(
-    root: int, path: str, out: IO[bytes], volumes: frozenset[str], ids: Mapping = NO_MAPPING
+    root: int,
+    path: str,
+    out: IO[bytes],
+    volumes: frozenset[str],
+    ids: Mapping = NO_MAPPING,
+    tmpfs: frozenset[str] = frozenset(),
 ) -> None:
     """Write `path` and everything under it as a tar.
 
     As with Docker, the names in the tar begin with the last part of `path`. Mounted directories
-    under `path` are empty in the tar, except those in `volumes`.
+    under `path` are empty in the tar, except `volumes` and what is mounted within them. But the
+    container's own mounts in `tmpfs` are empty there, too.
 
     `ids`: the container's id mapping, if the owners of files under `root` are ids of the machine.
     """
@@ -175,7 +181,8 @@ def pack(
     fd = find(root, path)
     try:
         with tar_stream(out) as tar:
-            _Packer(tar, root, volumes, ids).add(fd, "" if name == "/" else name, true_path(fd))
+            packer = _Packer(tar, root, volumes, tmpfs, ids)
+            packer.add(fd, "" if name == "/" else name, true_path(fd))
     finally:
         os.close(fd)
 
@@ -183,7 +190,7 @@ def pack(
 def pack_root(root: int, out: IO[bytes]) -> None:
     """Write everything under `root` as a tar, without the contents of mounts."""
     with tar_stream(out) as tar:
-        packer = _Packer(tar, root, frozenset(), NO_MAPPING)
+        packer = _Packer(tar, root, frozenset(), frozenset(), NO_MAPPING)
         packer.add_content(root, "", "/", os.fstat(root).st_dev)
 
 
@@ -213,12 +220,18 @@ class _Packer:
     """Writes a tar from open descriptors."""
 
     def __init__(
-        self, tar: tarfile.TarFile, root: int, volumes: frozenset[str], ids: Mapping
+        self,
+        tar: tarfile.TarFile,
+        root: int,
+        volumes: frozenset[str],
+        tmpfs: frozenset[str],
+        ids: Mapping,
     ) -> None:
         self._tar = tar
         self._root = root
         self._ids = ids
         self._volumes = volumes
+        self._tmpfs = tmpfs
         self._links: dict[tuple[int, int], str] = {}
 
     def add(self, fd: int, name: str, path: str, depth: int = 0) -> None:
@@ -273,14 +286,20 @@ class _Packer:
     def _add_entry(self, fd: int, name: str, path: str, device: int, depth: int) -> None:
         info = os.fstat(fd)
         mounted = stat.S_ISDIR(info.st_mode) and info.st_dev != device
-        if not mounted or path in self._volumes or path in self._resolved_volumes():
+        if not mounted or self._is_of_volume(path):
             self.add(fd, name, path, depth + 1)
         elif (member := self._header(fd, info, name)) is not None:
             self._tar.addfile(member)
 
-    def _resolved_volumes(self) -> Iterator[str]:
-        """Yield where the volumes are mounted. A target may lead through a link, like /var/run."""
-        for target in self._volumes:
+    def _is_of_volume(self, path: str) -> bool:
+        """Whether the mount at `path` is a volume, or a disk or Btrfs subvolume within one."""
+        is_inside = any(f"{path}/".startswith(f"{top}/") for top in self._resolved(self._volumes))
+        return is_inside and path not in self._resolved(self._tmpfs)
+
+    def _resolved(self, targets: frozenset[str]) -> Iterator[str]:
+        """Yield `targets`, and where they lead through links like /var/run."""
+        yield from targets
+        for target in targets:
             try:
                 fd = open_inside(self._root, target, os.O_PATH)
             except OSError:
