@@ -554,3 +554,24 @@ async def test_a_program_of_the_machine_is_not_found_through_a_descriptor(
 async def test_a_container_may_open_the_tun_device_that_it_creates(node: EngineNode) -> None:
     """Images of VPNs do this. The machine need not have the driver."""
     assert "not permitted" not in await inside(node, "mknod /dev/tun c 10 200; true </dev/tun")
+
+
+@pytest.mark.parametrize("kind", ["directory", "file", "mount"])
+async def test_a_start_creates_only_a_removed_directory_of_binds_again(
+    node: EngineNode, tmp_path: Path, kind: str
+) -> None:
+    source = tmp_path / "source"
+    (source.touch if kind == "file" else source.mkdir)()
+    host = HostConfig(binds=(f"{source}:/data",))
+    if kind == "mount":
+        host = HostConfig(mounts=(Mount(type="bind", source=str(source), target="/data"),))
+    ref = await begin(node, "true", host)
+    await node.engine.wait(ref)
+    source.rename(tmp_path / "away")
+    if kind == "directory":
+        await node.engine.start(ref)
+        assert await node.engine.wait(ref) == 0
+    else:
+        with pytest.raises(ShoalError, match=str(source)):
+            await node.engine.start(ref)
+        assert not source.exists()

@@ -242,6 +242,9 @@ class Creation:
         if point.type == "bind":
             await run_in_own_thread(partial(_check_source, point, request.make_source))
             await read_in_thread(mount_propagation.check, point.source, point.propagation)
+            # A directory in the place of a socket or file would keep its program from starting.
+            if request.make_source and await run_in_own_thread(Path(point.source).is_dir):
+                return msgspec.structs.replace(point, make_source=True)
         if point.type != "volume":
             return point
         in_use.volumes.add(point.name)

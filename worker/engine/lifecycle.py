@@ -13,16 +13,18 @@ import datetime as dt
 import errno
 import logging
 import math
+import os
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 import msgspec
 
-from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
+from common.asyncio_tasks import read_in_thread, run_in_own_thread, run_in_thread_shielded
 from common.clock import Clock
 from common.config import DaemonConfig
 from common.errors import Conflict, Invalid, ShoalError, Unavailable
+from common.waiting import at_most
 from worker import signals
 from worker.background_tasks import BackgroundTasks
 from worker.engine import restart_policy, start_sync, trial_start
@@ -46,6 +48,7 @@ from worker.volumes.volume_service import Volumes
 _START_S = 60.0
 _KILL_S = 10.0  # seconds that the kernel may take to end a process after SIGKILL
 _KILL_CHECK_S = 0.1
+_SOURCES_S = 2.0  # the source of a bind mount may be on a file server that does not answer
 _STRAY_CODE = 255  # exit code for a container whose end was not observed, as in Docker
 # After these errors, a later start may succeed: the disk is full, or no descriptors or memory are
 # left. So restart policies try again.
@@ -176,6 +179,7 @@ class Lifecycle:
             donors = self._bundles.donors(container)
             begin = partial(self._begin, container, donors)
             await self._volumes.hold(volumes_of(container.record.mounts), container.id)
+            await _make_sources(container)
             if "network" in donors:
                 await self._networks.share(donors["network"].id)
                 answer = await begin(None)
@@ -519,6 +523,15 @@ class Lifecycle:
                 await run_in_thread_shielded(self._disk.save_state, container.id, copy)
             except OSError as error:
                 _log.error("cannot write the state of container %s: %s", container.name, error)
+
+
+async def _make_sources(container: Container) -> None:
+    """Create the missing directories of `-v`, such as those in /run after a reboot."""
+    async with at_most(_SOURCES_S):
+        for point in container.record.mounts:
+            if point.make_source:
+                with contextlib.suppress(OSError):  # it exists, or the mount will report the error
+                    await run_in_own_thread(partial(os.makedirs, point.source))
 
 
 def _sandbox_spec(container: Container) -> SandboxSpec:

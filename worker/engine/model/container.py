@@ -34,6 +34,7 @@ class MountPoint(msgspec.Struct, frozen=True, kw_only=True):
     subpath: str = ""  # mount only this path within the volume or image
     options: tuple[str, ...] = ()  # options of a tmpfs
     mode: str = ""  # OPTIONS in the request's SOURCE:TARGET:OPTIONS
+    make_source: bool = False  # a start creates the directory `source` if it is missing
 
 
 class InMemoryFile(msgspec.Struct, frozen=True):
