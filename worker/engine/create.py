@@ -222,11 +222,18 @@ class Creation:
         if given is not None:
             mode, _ = container_settings.wanted_networks(body, body.host_config, None)
             return mode, given
-        mode, wanted = container_settings.wanted_networks(
-            body, body.host_config, body.networking_config
-        )
-        found = [self._connections.attachment(name, point) for name, point in wanted.items()]
-        return mode, tuple(found)
+        host, networking = body.host_config, body.networking_config
+        mode, wanted = container_settings.wanted_networks(body, host, networking)
+        found = {name: self._connections.attachment(name, point) for name, point in wanted.items()}
+        # A copy from `inspect` can have a network's id as its mode, and the name as its endpoint.
+        endpoints = (networking and networking.endpoints_config) or {}
+        first = found.get(host.network_mode)
+        if first is not None and first.network_id and host.network_mode not in endpoints:
+            for name in endpoints:
+                if name in found and found[name].network_id == first.network_id:
+                    host = msgspec.structs.replace(host, network_mode=name)
+                    return self._networks_of(msgspec.structs.replace(body, host_config=host), None)
+        return mode, tuple(found.values())
 
     async def _resolve(
         self, request: mount_points.MountRequest, image: str, in_use: ResourcesInUse

@@ -10,7 +10,15 @@ from msgspec.structs import replace
 from common.docker.driver_opts import ENDPOINT_SYSCTLS
 from common.errors import Forbidden, Invalid, NotFound, NotSupported, ShoalError
 from common.model.base import ZERO_TIME
-from common.model.container import ContainerConfig, EndpointConfig, EndpointIPAM, HostConfig
+from common.model.container import (
+    ContainerConfig,
+    ContainerCreate,
+    EndpointConfig,
+    EndpointIPAM,
+    HostConfig,
+    NetworkingConfig,
+)
+from tests.support.fake_shim import Kept, fake_engine
 from worker.engine.model.container import Container, ContainerRecord, State
 from worker.engine.model.container_store import Disk
 from worker.engine.network_connections import Connections, note_networks
@@ -203,3 +211,21 @@ async def test_a_name_that_begins_another_networks_id_disconnects_only_one(
     box = container(attachments=(ONE, Attachment(network_id="", network_name="11", shared=True)))
     await connections(tmp_path, box, in_cluster=True).disconnect(box, "11")
     assert box.record.attachments == (ONE,)
+
+
+@pytest.mark.real_time
+async def test_a_network_with_its_id_as_mode_and_its_name_as_endpoint_is_attached_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    engine = fake_engine(tmp_path, Kept(), monkeypatch)
+    await engine.open()
+    monkeypatch.setattr(engine._connections, "_networks", Networks())
+    points = {"two": EndpointConfig(), "one": EndpointConfig(aliases=("db",))}
+    body = ContainerCreate(
+        image="img",
+        host_config=HostConfig(network_mode=ONE.network_id),
+        networking_config=NetworkingConfig(endpoints_config={**points}),
+    )
+    record = engine.find(await engine.create(body)).record
+    await engine.close()
+    assert record.attachments == (replace(ONE, aliases=("db",)), TWO)
