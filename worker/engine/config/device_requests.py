@@ -73,13 +73,14 @@ def given(
     if not found:
         return body
     host = body.host_config
-    devices = dict.fromkeys(mapping(line) for one in found for line in one.devices)
-    binds = dict.fromkeys(line for one in found for line in one.binds)
+    devices = [mapping(line) for one in found for line in one.devices]
+    binds = [line for one in found for line in one.binds]
     env = [line for one in found for line in one.env]
+    # A request that was copied from `inspect` has them already.
     more = replace(
         host,
-        devices=(*(host.devices or ()), *devices) or None,
-        binds=(*(host.binds or ()), *binds) or None,
+        devices=tuple(dict.fromkeys((*(host.devices or ()), *devices))) or None,
+        binds=tuple(dict.fromkeys((*(host.binds or ()), *binds))) or None,
     )
     return replace(body, host_config=more, env=(*(body.env or ()), *env))
 

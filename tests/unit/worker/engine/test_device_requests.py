@@ -87,3 +87,8 @@ def test_a_task_gets_the_devices_of_its_generic_resources() -> None:
     assert device_paths(body) == ["/dev/ctl", "/dev/b"]
     assert device_paths(add_assigned_resources(request, resources, {})) == []
     assert add_assigned_resources(request, (), ACCESS) == request
+
+
+def test_a_copy_of_a_container_gets_no_mount_or_device_twice() -> None:
+    body = granted(with_request(), NODE_RESOURCES, ACCESS)
+    assert granted(body, NODE_RESOURCES, ACCESS).host_config == body.host_config
