@@ -76,12 +76,13 @@ def merged(body: ContainerCreate, image: ImageConfig) -> tuple[ContainerConfig, 
         raise Invalid("no command specified: the image names none, so give one")
     # A user cannot mend the relative path of an image's volume, so it counts from the root.
     declared = {posixpath.join("/", path): v for path, v in (image.volumes or {}).items() if path}
+    exposed = {**(image.exposed_ports or {}), **(body.exposed_ports or {})}
     clean_dir = posixpath.normpath(body.working_dir) if body.working_dir else image.working_dir
     config = ContainerConfig(
         **{
             **{field: getattr(body, field) for field in ContainerConfig.__struct_fields__},
             "user": body.user or image.user,
-            "exposed_ports": {**(image.exposed_ports or {}), **(body.exposed_ports or {})} or None,
+            "exposed_ports": {text.lower(): value for text, value in exposed.items()} or None,
             "env": environment(image.env or (), body.env or ()),
             "cmd": command or None,
             "entrypoint": entrypoint or None,

@@ -659,3 +659,9 @@ def test_invalid_host_names_are_refused(name: str, message: str) -> None:
     """Templates, for example, can make names that are too long."""
     with pytest.raises(Invalid, match=message):
         container_settings._check_config(ContainerConfig(hostname=name))
+
+
+def test_the_protocol_of_an_exposed_port_may_be_in_upper_case() -> None:
+    body = ContainerCreate(image="x", cmd=("x",), exposed_ports={"53/UDP": {}})
+    config, _ = container_settings.merged(body, ImageConfig(exposed_ports={"80/TCP": {}}))
+    assert config.exposed_ports == {"80/tcp": {}, "53/udp": {}}
