@@ -454,7 +454,7 @@ def _read(
     found = project.load(request, dict(os.environ), _read_file)
     if not (chosen := found.name or otherwise):
         raise click.UsageError("name the STACK, or write name: into the compose file")
-    wanted = [*profiles, *found.profiles]
+    wanted = profiles or found.profiles
     spec, builds = stack.with_builds(found, chosen, wanted, build_all=build_all)
     directory = Path(files[0]).parent if files else found.directory
     return _Read(spec | {"Source": stack.text(found, wanted)}, builds, found.notes, directory)

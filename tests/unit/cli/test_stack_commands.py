@@ -168,3 +168,10 @@ def test_plan_sends_the_login_that_a_role_needs(monkeypatch: pytest.MonkeyPatch)
     caller, claim = SimpleNamespace(name="ci"), SimpleNamespace(image="web")
     monkeypatch.setattr("cli.daemon.credentials.kept_login", lambda _: {"username": "u"})
     assert invoke(Strict([]), monkeypatch, "plan").exit_code == 0
+
+
+def test_the_option_profile_replaces_the_variable(monkeypatch: pytest.MonkeyPatch) -> None:
+    text = "services: {a: {image: a, profiles: [dev]}, b: {image: b, profiles: [prod]}}"
+    monkeypatch.setenv("COMPOSE_PROFILES", "dev")
+    said = invoke(Cluster([]), monkeypatch, "config", "-f", "-", "--profile", "prod", text=text)
+    assert said.stdout == "services:\n  b:\n    image: b\n"
