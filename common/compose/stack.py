@@ -61,11 +61,14 @@ def with_builds(
     return spec, made.builds
 
 
-def text(project: Project, profiles: Iterable[str] = ()) -> str:
+def text(project: Project, profiles: Iterable[str] = (), *, renamed: bool = False) -> str:
     """Return the merged file as YAML, with variables filled in, and only with active services.
 
     The key `profiles` is removed from these services, so that they can be deployed without choosing
     profiles again. If no service is active, all services stay, with their `profiles`.
+
+    With `renamed`, the chosen name replaces `name:`, so that the text deploys the same stack.
+    Stored files keep theirs, because the default names of built images depend on it.
     """
     chosen = {
         name: {key: value for key, value in service.items() if key != "profiles"}
@@ -74,6 +77,10 @@ def text(project: Project, profiles: Iterable[str] = ()) -> str:
         for name, service in active_services(project, profiles).items()
     }
     tree = project.tree | {"services": chosen} if chosen else project.tree
+    if renamed and "name" in tree:
+        tree = tree | {"name": project.name}
+        if not project.name:  # only an included file has a name
+            del tree["name"]
     return document.write(tree, is_typed)
 
 

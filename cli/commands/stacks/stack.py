@@ -316,7 +316,7 @@ def show_config(
     With STACK and without --file, print the files of the stack's last deployment.
     """
     if name is None or files:
-        read = _read(files, env_files, profiles, name, "stack")
+        read = _read(files, env_files, profiles, name, "stack", renamed=True)
         _show_notes(read.notes)
         click.echo(read.spec["Source"], nl=False)
         return
@@ -436,11 +436,12 @@ def _read(
     otherwise: str = "",
     *,
     build_all: bool = False,
+    renamed: bool = False,
 ) -> _Read:
     """Return the compose files as a stack for the managers' API, with its builds and notes.
 
     `otherwise` is the stack's name if neither the user nor a file gives one. Raises CliError for
-    errors in the files, and UsageError if the stack has no name.
+    errors in the files, and UsageError if the stack has no name. For `renamed`, see `stack.text`.
     """
     # Imported here, because only these commands need YAML.
     from common.compose import project, stack
@@ -457,7 +458,8 @@ def _read(
     wanted = profiles or found.profiles
     spec, builds = stack.with_builds(found, chosen, wanted, build_all=build_all)
     directory = Path(files[0]).parent if files else found.directory
-    return _Read(spec | {"Source": stack.text(found, wanted)}, builds, found.notes, directory)
+    source = stack.text(found, wanted, renamed=renamed)
+    return _Read(spec | {"Source": source}, builds, found.notes, directory)
 
 
 def _read_file(path: Path) -> bytes:

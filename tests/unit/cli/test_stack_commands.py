@@ -175,3 +175,17 @@ def test_the_option_profile_replaces_the_variable(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setenv("COMPOSE_PROFILES", "dev")
     said = invoke(Cluster([]), monkeypatch, "config", "-f", "-", "--profile", "prod", text=text)
     assert said.stdout == "services:\n  b:\n    image: b\n"
+
+
+@pytest.mark.parametrize(
+    ("top", "chosen", "printed"),
+    [("name: shop", "staging", "name: staging\n"), ("include: [other.yaml]", "", "")],
+)
+def test_stack_config_does_not_name_another_stack(
+    monkeypatch: pytest.MonkeyPatch, top: str, chosen: str, printed: str
+) -> None:
+    Path("other.yaml").write_text("name: other")
+    monkeypatch.setenv("COMPOSE_PROJECT_NAME", chosen)
+    text = top + "\nservices: {a: {image: b}}"
+    said = invoke(Cluster([]), monkeypatch, "config", "-f", "-", text=text)
+    assert said.stdout == printed + "services:\n  a:\n    image: b\n"
