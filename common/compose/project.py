@@ -38,6 +38,11 @@ class Project(msgspec.Struct, frozen=True):
     read_file: ReadFile
     directory: Path  # in messages, the paths of files in this directory are relative to it
     name: str  # name of the stack; "" if it has none
+    included: Mapping[Keys, Mapping[str, str]]  # variables of the objects from included files
+
+    def variables(self, section: Section) -> Mapping[str, str]:
+        """Return the variables that a service, secret or config can use."""
+        return self.included.get(section.keys, self.environment)
 
     @property
     def notes(self) -> list[str]:
@@ -88,6 +93,7 @@ def load(request: Request, outside: Mapping[str, str], read_file: ReadFile) -> P
         read_file=read_file,
         directory=request.directory,
         name=name,
+        included=reader.included,
     )
 
 
@@ -133,6 +139,7 @@ class _Files:
     def __init__(self, read_file: ReadFile, request: Request, problems: Problems) -> None:
         """In messages, the paths of files in the request's directory are relative to it."""
         self.are_on_disk = request.is_on_disk
+        self.included: dict[Keys, Mapping[str, str]] = {}
         self._read_file = read_file
         self._directory = request.directory
         self._problems = problems
@@ -327,7 +334,11 @@ class _Loader:
         own = self._files.variables(env, self.environment)
         loader = _Loader(files=self._files, environment=own, problems=self._problems, above=above)
         trees = (tree for file in files for tree in loader.whole(file, there))
-        return merging.with_contexts(merging.joined(trees), there)
+        found = merging.with_contexts(merging.joined(trees), there)
+        for kind in ("services", "secrets", "configs"):
+            for name in Section(found.get(kind), (), Problems()).names():
+                self._files.included.setdefault((kind, name), own)  # inner files come first
+        return found
 
 
 def active_services(project: Project, profiles: Iterable[str]) -> Tree:

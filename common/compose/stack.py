@@ -228,7 +228,7 @@ class _Stack:
 
     def _env(self, section: Section) -> list[str]:
         """Return the variables of `env_file` and `environment`. Later variables have priority."""
-        present = self._project.environment
+        present = self._project.variables(section)
         own = section.assignments("environment")
         outside = {name: value for name, value in own.items() if value is not None} | {**present}
         found: dict[str, str] = {}
@@ -370,14 +370,14 @@ class _Stack:
         """Whether the file or variable of a secret or config is missing."""
         if "file" in section:
             return not self._exists(Path(section.text("file")))
-        variables = self._project.environment
+        variables = self._project.variables(section)
         return "environment" in section and section.text("environment") not in variables
 
     def _data(self, kind: str, section: Section, driver: str) -> bytes:
         """Return the data of a secret or config, or nothing if a `driver` provides it."""
         sources: dict[str, Callable[[str], bytes]] = {
             "file": lambda text: self._project.read_file(Path(text)),
-            "environment": lambda text: self._project.environment[text].encode(),
+            "environment": lambda text: self._project.variables(section)[text].encode(),
         }
         if kind == "configs":
             sources["content"] = str.encode

@@ -521,3 +521,22 @@ def test_a_secret_of_another_profile_may_be_missing(directory: Directory, source
     assert directory.stack()["Secrets"] == []
     with pytest.raises(Invalid, match=r"secrets\.key"):
         directory.stack(profiles=("dev",))
+
+
+def test_included_objects_see_the_variables_of_their_project(directory: Directory) -> None:
+    directory.write(
+        {
+            "c.yaml": "include: [between.yaml]\nservices: {web: {image: w, environment: [P]}}",
+            "between.yaml": "include: [db/c.yaml]",
+            "db/c.yaml": """
+                services: {db: {image: d, environment: [P], env_file: e, secrets: [key]}}
+                secrets: {key: {environment: P}}
+            """,
+            "db/.env": "P=1",
+            "db/e": "Q=$P",
+        }
+    )
+    found = directory.stack()
+    variables = [each["TaskTemplate"]["ContainerSpec"]["Env"] for each in found["Services"]]
+    assert variables == [["P=1", "Q=1"], ["P"]]
+    assert base64.b64decode(found["Secrets"][0]["Data"]) == b"1"
