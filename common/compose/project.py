@@ -44,6 +44,14 @@ class Project(msgspec.Struct, frozen=True):
         """Return the variables that a service, secret or config can use."""
         return self.included.get(section.keys, self.environment)
 
+    def exists(self, path: Path) -> bool:
+        """Whether there is something at `path`, even if it cannot be read."""
+        try:
+            self.read_file(path)
+        except OSError as error:
+            return not isinstance(error, FileNotFoundError | NotADirectoryError)
+        return True
+
     @property
     def notes(self) -> list[str]:
         """Return the notes for the user, each only once."""

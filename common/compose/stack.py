@@ -77,6 +77,9 @@ def text(project: Project, profiles: Iterable[str] = (), *, renamed: bool = Fals
         for name, service in active_services(project, profiles).items()
     }
     tree = project.tree | {"services": chosen} if chosen else project.tree
+    for kind in ("secrets", "configs"):
+        if chosen and (unneeded := _unneeded(project, chosen, kind)):
+            tree[kind] = {key: each for key, each in tree[kind].items() if key not in unneeded}
     if renamed and "name" in tree:
         tree = tree | {"name": project.name}
         if not project.name:  # only an included file has a name
@@ -157,7 +160,9 @@ class _Stack:
                 continue
             full, image = f"{self._name}_{name}", section.text("image")
             is_open = image and not is_asked(full) and name not in self._always_built
-            if is_open and (why := builds.why_pulled(section, variables, data, self._exists)):
+            if is_open and (
+                why := builds.why_pulled(section, variables, data, self._project.exists)
+            ):
                 pulled[name] = why
                 continue
             self.builds[full] = builds.read(section, variables, data)
@@ -181,13 +186,6 @@ class _Stack:
         """Return the names that versions of Compose give to a build without `image`."""
         projects = {self._name, self._top.text("name") or self._name}
         return {f"{project}{joint}{service}" for project in projects for joint in "-_"}
-
-    def _exists(self, path: Path) -> bool:
-        try:
-            self._project.read_file(path)
-        except OSError as error:
-            return not isinstance(error, FileNotFoundError | NotADirectoryError)
-        return True
 
     def _real_name(self, key: str, section: Section) -> str:
         """Return the name of an object in the cluster."""
@@ -338,10 +336,9 @@ class _Stack:
         The spec is None for external secrets and configs.
         """
         found: dict[str, tuple[str, Spec | None]] = {}
-        active = [self._unchecked[name] for name in self._services.names()]
-        of_other_profiles = _sources(self._unchecked.values(), kind) - _sources(active, kind)
+        unneeded = _unneeded(self._project, self._services.names(), kind)
         for key, section in self._top.sections(kind).items():
-            if key in of_other_profiles and self._lacks_data(section):
+            if key in unneeded:
                 continue
             name = self._real_name(key, section)
             if _is_external(section):
@@ -365,13 +362,6 @@ class _Stack:
             section.report_unknown_keys()
             found[key] = (name, compact(spec))
         return found
-
-    def _lacks_data(self, section: Section) -> bool:
-        """Whether the file or variable of a secret or config is missing."""
-        if "file" in section:
-            return not self._exists(Path(section.text("file")))
-        variables = self._project.variables(section)
-        return "environment" in section and section.text("environment") not in variables
 
     def _data(self, kind: str, section: Section, driver: str) -> bytes:
         """Return the data of a secret or config, or nothing if a `driver` provides it."""
@@ -403,6 +393,27 @@ class _Stack:
             why = f"is larger than {most} bytes, the limit for {kind}"
             section.bad(given[0], f"{why}; put large files into an image or a volume")
         return b""
+
+
+def _unneeded(project: Project, active: Iterable[str], kind: str) -> set[str]:
+    """Return the keys of the secrets or configs of other profiles that are not deployed."""
+    top = Section(project.tree, (), Problems())
+    every = top.sections("services")
+    others = _sources(every.values(), kind) - _sources([every[name] for name in active], kind)
+    for_builds = _build_secrets(every.values()) if kind == "secrets" else set()
+    return {
+        key
+        for key, section in top.sections(kind).items()
+        if key in others and (key in for_builds or _lacks_data(project, section))
+    }
+
+
+def _lacks_data(project: Project, section: Section) -> bool:
+    """Whether the file or variable of a secret or config is missing."""
+    if "file" in section:
+        return not project.exists(Path(section.text("file")))
+    variables = project.variables(section)
+    return "environment" in section and section.text("environment") not in variables
 
 
 def _build_secrets(sections: Iterable[Section]) -> set[str]:

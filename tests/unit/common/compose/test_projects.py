@@ -540,3 +540,15 @@ def test_included_objects_see_the_variables_of_their_project(directory: Director
     variables = [each["TaskTemplate"]["ContainerSpec"]["Env"] for each in found["Services"]]
     assert variables == [["P=1", "Q=1"], ["P"]]
     assert base64.b64decode(found["Secrets"][0]["Data"]) == b"1"
+
+
+@pytest.mark.parametrize(
+    ("use", "file"), [("secrets: [key]", "missing"), ("build: {secrets: [key]}", "c.yaml")]
+)
+def test_the_merged_file_lacks_undeployed_secrets(
+    directory: Directory, use: str, file: str
+) -> None:
+    services = f"services: {{a: {{image: a}}, b: {{image: b, profiles: [dev], {use}}}}}"
+    directory.write({"c.yaml": f"{services}\nsecrets: {{key: {{file: {file}}}}}"})
+    directory.write({"merged.yaml": compose.text(directory.project("c.yaml"))})
+    assert directory.stack("merged.yaml") == directory.stack()
