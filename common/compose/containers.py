@@ -127,14 +127,14 @@ def _health(section: Section) -> Spec:
 def _hosts(section: Section) -> list[str]:
     """Return the service's `extra_hosts` (NAME:ADDRESS, NAME=ADDRESS) as lines of /etc/hosts."""
     texts = section.texts("extra_hosts")
-    pairs = [_split_host(text) for text in texts]
+    pairs = [split_host(text) for text in texts]
     for text, (name, address) in zip(texts, pairs, strict=True):
         if not address or not name:
             section.bad("extra_hosts", f"{name}: write NAME=ADDRESS{unset_variable(text)}")
     return [f"{address.strip('[]')} {name}" for name, address in pairs]
 
 
-def _split_host(text: str) -> tuple[str, str]:
+def split_host(text: str) -> tuple[str, str]:
     name, _, address = text.partition("=" if "=" in text else ":")
     return name.strip(), address.strip()
 

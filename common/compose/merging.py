@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from common.compose import builds, ports
+from common.compose.containers import split_host
 from common.compose.document import Override, Reset, refilled
 from common.compose.paths import Directory
 from common.compose.problems import Keys, Problems
@@ -28,6 +29,10 @@ _LISTS = ("dns", "dns_search", "tmpfs")  # keys whose value is a list or a singl
 _FILES = frozenset({"secrets", "configs"})  # sections with objects whose `file` is a path
 
 
+class _HostReset(Reset):
+    """An item of `extra_hosts` that removes the earlier addresses of the host `value`."""
+
+
 def normal(tree: Tree, directory: Directory) -> Tree:
     """Return `tree` in the forms that `merged` needs. Relative paths start from `directory`."""
     marked: list[Keys] = []
@@ -38,6 +43,8 @@ def normal(tree: Tree, directory: Directory) -> Tree:
             holder = holder.get(key) if isinstance(holder, dict) else None
         if isinstance(holder, dict):
             holder[name] = Override(holder[name])
+        elif isinstance(holder, list):  # only `extra_hosts` turns from a mapping into a list
+            holder.append(_HostReset(name))
     return tree
 
 
@@ -106,6 +113,10 @@ def _service(service: Tree, directory: Directory) -> Tree:
             f"{name}={each or ''}" if isinstance(each, str | None) else each
             for name, addresses in value.items()
             for each in (addresses if isinstance(addresses, list) else [addresses])
+            if not isinstance(each, Reset)
+        ]
+        service["extra_hosts"] += [
+            _HostReset(name) for name, each in value.items() if isinstance(each, Reset)
         ]
     if isinstance(value := service.get("env_file"), list):
         service["env_file"] = [_env_file(each, directory) for each in value]
@@ -207,8 +218,11 @@ def merged(old: Any, new: Any, name: str = "") -> Any:
         if name in _BY_TARGET:
             taken = {_target(item, name) for item in new}
             return [item for item in old if _target(item, name) not in taken] + plain(new)
+        if name == "extra_hosts":
+            hosts = {item.value for item in new if isinstance(item, _HostReset)}
+            old = [item for item in old if split_host(str(item))[0] not in hosts]
         known = set(map(repr, old))
-        return old + [item for item in new if repr(item) not in known]
+        return old + [item for item in plain(new) if repr(item) not in known]
     return plain(new)
 
 
@@ -226,7 +240,7 @@ def plain(value: Any) -> Any:
             items = value.items()
             return {key: plain(each) for key, each in items if not isinstance(each, Reset)}
         case list():
-            return [plain(each) for each in value]
+            return [plain(each) for each in value if not isinstance(each, _HostReset)]
         case _:
             return value
 

@@ -552,3 +552,18 @@ def test_the_merged_file_lacks_undeployed_secrets(
     directory.write({"c.yaml": f"{services}\nsecrets: {{key: {{file: {file}}}}}"})
     directory.write({"merged.yaml": compose.text(directory.project("c.yaml"))})
     assert directory.stack("merged.yaml") == directory.stack()
+
+
+@pytest.mark.parametrize(
+    ("value", "hosts"), [("!override 10.0.0.2", ["10.0.0.2 db"]), ("!reset null", [])]
+)
+def test_marks_apply_to_one_extra_host(directory: Directory, value: str, hosts: list[str]) -> None:
+    directory.write(
+        {
+            "a.yaml": 'services: {a: {extra_hosts: ["db:10.0.0.1", db2=10.0.0.9]}}',
+            "b.yaml": f"services: {{a: {{image: a, extra_hosts: {{db: {value}}}}}}}",
+        }
+    )
+    for files, kept in ((["a.yaml", "b.yaml"], ["10.0.0.9 db2"]), (["b.yaml"], [])):
+        [service] = directory.stack(*files)["Services"]
+        assert service["TaskTemplate"]["ContainerSpec"].get("Hosts", []) == kept + hosts
