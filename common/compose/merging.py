@@ -218,6 +218,8 @@ def merged(old: Any, new: Any, name: str = "") -> Any:
         if name in _BY_TARGET:
             taken = {_target(item, name) for item in new}
             return [item for item in old if _target(item, name) not in taken] + plain(new)
+        if name == "config" and all(isinstance(one, dict) and "subnet" in one for one in old + new):
+            return list(joined({str(one["subnet"]): one} for one in old + new).values())
         if name == "extra_hosts":
             hosts = {item.value for item in new if isinstance(item, _HostReset)}
             old = [item for item in old if split_host(str(item))[0] not in hosts]

@@ -567,3 +567,10 @@ def test_marks_apply_to_one_extra_host(directory: Directory, value: str, hosts: 
     for files, kept in ((["a.yaml", "b.yaml"], ["10.0.0.9 db2"]), (["b.yaml"], [])):
         [service] = directory.stack(*files)["Services"]
         assert service["TaskTemplate"]["ContainerSpec"].get("Hosts", []) == kept + hosts
+
+
+def test_settings_of_the_same_subnet_are_merged(directory: Directory) -> None:
+    text = "services: {a: {image: a}}\nnetworks: {default: {ipam: {config: [{subnet: %s}]}}}"
+    directory.write({"a": text % "10.1.0.0/24", "b": text % "10.1.0.0/24, gateway: 10.1.0.9"})
+    [network] = directory.stack("a", "b")["Networks"]
+    assert network["IPAM"]["Config"] == [{"Subnet": "10.1.0.0/24", "Gateway": "10.1.0.9"}]
