@@ -139,7 +139,11 @@ class Section:
             odd, place = strange_letter(value.replace("\t", " "))
             if odd:
                 self.note(name, f"{odd} is letter {place}: it is part of a word, as with docker")
-            return self.read(name, docker_values.words) if value else []
+            found = self.read(name, docker_values.words) if value else []
+            if found is not None and "".join(found).count("#") < value.count("#"):
+                why = "a word that begins with # is left out, with the rest of its line"
+                self.note(name, f"{why}; to pass it as compose does, put it in quotes")
+            return found
         return None if value is None else self.texts(name)
 
     def table(self, name: str) -> dict[str, str]:

@@ -574,3 +574,11 @@ def test_settings_of_the_same_subnet_are_merged(directory: Directory) -> None:
     directory.write({"a": text % "10.1.0.0/24", "b": text % "10.1.0.0/24, gateway: 10.1.0.9"})
     [network] = directory.stack("a", "b")["Networks"]
     assert network["IPAM"]["Config"] == [{"Subnet": "10.1.0.0/24", "Gateway": "10.1.0.9"}]
+
+
+@pytest.mark.parametrize(("words", "count"), [("--password $P --tls", 1), ("'$P' a$P", 0)])
+def test_a_comment_in_a_command_gives_a_note(directory: Directory, words: str, count: int) -> None:
+    directory.write({"c.yaml": f'services: {{a: {{image: a, command: "run {words}"}}}}'})
+    found = directory.project("c.yaml", P="#1")
+    compose.stack(found, "s")
+    assert sum("begins with #" in note for note in found.notes) == count
