@@ -176,7 +176,9 @@ def mounts(section: Section, volumes: Mapping[str, Spec | None]) -> list[Spec]:
             named = volumes[name] or {}
             own = mount.get("VolumeOptions", {})
             mount["Source"] = named.get("Source", name)
-            mount["VolumeOptions"] = named.get("VolumeOptions", {}) | own
+            options = named.get("VolumeOptions", {})
+            both = options.get("Labels", {}) | own.get("Labels", {})
+            mount["VolumeOptions"] = compact(options | own | {"Labels": both})
         labels = mount.get("VolumeOptions", {}).get("Labels", {})
         misplaced_labels.check_volume(section, keys, labels)
         found.append(compact(mount))

@@ -582,3 +582,13 @@ def test_a_comment_in_a_command_gives_a_note(directory: Directory, words: str, c
     found = directory.project("c.yaml", P="#1")
     compose.stack(found, "s")
     assert sum("begins with #" in note for note in found.notes) == count
+
+
+def test_labels_of_a_mount_add_to_those_of_the_volume(directory: Directory) -> None:
+    text = """
+        services: {a: {image: a, volumes: [{source: v, target: /v, volume: {labels: {a: b}}}]}}
+        volumes: {v: {labels: {c: d}}}
+    """
+    directory.write({"c.yaml": text})
+    [mount] = directory.stack()["Services"][0]["TaskTemplate"]["ContainerSpec"]["Mounts"]
+    assert set(mount["VolumeOptions"]["Labels"]) == {"a", "c", "com.docker.stack.namespace"}
