@@ -340,7 +340,7 @@ class _Expression:
             function = self._scope.functions.get(first.text)
             if function is None:
                 raise BadTemplate(f"{first.text} is not expected there")
-            return self._call(first.text, function, (*self._arguments(), *piped))
+            return self._call(first.text, function, (*self._arguments(first.text), *piped))
         found = self._operand()
         arguments = (*self._arguments(), *piped)
         if callable(found):
@@ -368,11 +368,24 @@ class _Expression:
             budget.spend_on(result)
         return result
 
-    def _arguments(self) -> list[Any]:
+    def _arguments(self, function: str = "") -> list[Any]:
         found = []
         while self._place < len(self._tokens) and self._tokens[self._place].text not in ("|", ")"):
             found.append(self._operand())
+            if function == ("or" if found[-1] else "and"):  # the result is known
+                self._skip_arguments()
         return found
+
+    def _skip_arguments(self) -> None:
+        depth = 0
+        while self._place < len(self._tokens):
+            text = self._tokens[self._place].text
+            if not depth and text in ("|", ")"):
+                return
+            depth += (text == "(") - (text == ")")
+            self._place += 1
+        if depth:
+            raise BadTemplate("a ) is missing")
 
     def _operand(self) -> Any:
         token = self._tokens[self._place]

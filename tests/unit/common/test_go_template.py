@@ -146,3 +146,10 @@ def test_fields_can_follow_a_parenthesis() -> None:
     assert Template('{{(index .Networks "n").IPAddress}}').render(found) == "10.0.0.2"
     assert Template('{{print (.Networks).n.IPAddress "!"}}').render(found) == "10.0.0.2!"
     assert Template("{{print (1) .Name}}").render(found) == "1web"
+
+
+def test_and_and_or_skip_the_arguments_after_the_deciding_one() -> None:
+    text = (
+        "{{if (and .Health (index (.Health) 0).Log)}}a{{end}}{{or .Name (index .Mounts 9) | upper}}"
+    )
+    assert Template(text).render(WEB) == "WEB"
