@@ -1,9 +1,9 @@
 """Runs the health checks of containers: a command inside the container, repeated regularly.
 
-Failures count as in Docker: at most one for each interval. Before the first success, failures do
-not count in the first interval and in the start period. While a container is starting, there are
-additional checks at shorter intervals, so that a service is used as soon as it works. Of these,
-only successes count.
+Failures count as in Docker: a whole interval lies between two checks that count. Before the first
+success, a check that began in the first interval or in the start period does not count. While a
+container is starting, there are additional checks at shorter intervals, so that a service is used
+as soon as it works. Of these, only successes count.
 
 Checks must not slow down the containers. So only few begin at the same time on a node, and a long
 check can be followed by a longer pause. On an overloaded node, checks get longer timeouts.
@@ -26,6 +26,7 @@ from worker.engine.slots import Slots
 
 _INTERVAL, _TIMEOUT, _RETRIES, _START_INTERVAL = 30 * SECOND, 30 * SECOND, 3, 5 * SECOND
 _QUICK_S = 1.0  # start interval if the user gave neither a start interval nor a start period
+_EARLY_S = 0.002  # the event loop rounds times, so a check may begin this much too early
 # The pause after a check should be at least this many times as long as the check.
 _PAUSE_RATIO = 4.0
 # After this many seconds, a check no longer delays others, because its command may just sleep.
@@ -89,20 +90,24 @@ class Verdict:
         self._pause = _PAUSE_RATIO * took if good or self.status == "starting" else 0.0
         if good:
             self.status, self.streak = "healthy", 0
-        elif self._counts(at):
+        elif self._counts(at - took, at):
             self.streak += 1
             if self.streak >= self._rules.retries:
                 self.status = "unhealthy"
 
-    def _counts(self, at: float) -> bool:
-        """Whether a failure at the time `at` counts. Also updates `_next_counted`."""
+    def _counts(self, began: float, at: float) -> bool:
+        """Whether a failed check from `began` to `at` counts. Also updates `_next_counted`."""
         if self.status != "starting":
             return True
-        counts = at >= max(self._rules.start_period, self._next_counted)
+        if began + _EARLY_S >= max(self._rules.start_period, self._next_counted):
+            self._next_counted = at + self._rules.interval
+            return True
         # Update `_next_counted` in the start period, too, because `wait` uses it.
-        while self._next_counted <= at:
+        while self._next_counted <= at and self._next_counted < self._rules.start_period:
             self._next_counted += self._rules.interval
-        return counts
+        # If a check that counts became due during this one, it follows at once.
+        self._next_counted = max(self._next_counted, at + _EARLY_S)
+        return False
 
     def wait(self, at: float) -> float:
         """Return how many seconds to wait until the next check."""

@@ -71,3 +71,25 @@ async def test_a_check_of_a_paused_container_does_not_fail(state: str, result: o
     )
     container = SimpleNamespace(state=state, live=True, probes=[], backup_pauses=0)
     assert await monitors._probe(container, ("check",), 1.0, 0) is result
+
+
+@pytest.mark.parametrize(
+    ("rules", "took"),
+    [
+        (Rules(interval=5, timeout=5, start_period=0, start_interval=1, retries=10), 3),
+        (Rules(interval=30, timeout=30, start_period=0, start_interval=1, retries=1), 30),
+        (Rules(interval=5, timeout=20, start_period=60, start_interval=5, retries=1), 20),
+        (Rules(interval=10, timeout=5, start_period=0, start_interval=1, retries=20), 0.7),
+    ],
+)
+def test_slow_checks_leave_a_starting_container_as_much_time_as_in_docker(
+    rules: Rules, took: float
+) -> None:
+    verdict, at = Verdict(rules), took
+    verdict.observe(at, good=False, took=took)
+    while verdict.status == "starting":
+        at += verdict.wait(at) + took
+        verdict.observe(at, good=False, took=took)
+    first = max(rules.start_period, rules.interval) + took
+    in_docker = first + (rules.retries - 1) * (rules.interval + took)
+    assert in_docker - 0.1 <= at <= in_docker + rules.retries * took

@@ -402,7 +402,7 @@ async def test_slow_health_checks_fail_but_count_only_after_the_start_period(
     await container.until(lambda c: c.health == "unhealthy")
     assert 70 <= loop.time() - begun <= 90
     gaps = [round(b - a - 3.0, 3) for a, b in itertools.pairwise(probes.at)]
-    assert max(gaps) == 7.0  # seconds until the next interval ends
+    assert gaps == [7.0] * 6 + [10.0]  # a whole interval follows a failure that counts
     assert container.probes[-1].output == "Health check exceeded timeout (3s): slow"
     count = len(probes.at)
     await engine.stop(container.id)
