@@ -86,8 +86,12 @@ class Lines:
         return LogLine(stream, time_ns, data, (self._end_ns, self._count))
 
     def skip_gap(self) -> None:
-        """Handle missing data in the log: drop the incomplete lines before and after the gap."""
-        self._partial, self._torn = {}, {logfile.STDOUT, logfile.STDERR}
+        """Handle missing data in the log: drop the incomplete lines before and after the gap.
+
+        If a stream ended with a line break, its next line is kept: often nothing is missing, as
+        after the rotation of a log with one file.
+        """
+        self._partial, self._torn = {}, self._torn | set(self._partial)
 
     def begin_after(self, frames: Sequence[logfile.Frame]) -> bool:
         """Begin with the first complete line after `frames`, which are from the middle of the log.
@@ -95,7 +99,7 @@ class Lines:
         Return False if this is not possible, because a stream has output in `frames`, but no line
         break. If a stream has no output there, its next output counts as the beginning of a line.
         """
-        self.skip_gap()
+        self._partial, self._torn = {}, {logfile.STDOUT, logfile.STDERR}
         for frame in frames:
             for _ in self.feed(frame):
                 pass

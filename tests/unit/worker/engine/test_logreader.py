@@ -265,3 +265,24 @@ async def test_tail_returns_the_requested_number_of_last_lines(
         seen.append(line.data)
     writer.close()
     assert seen == found
+
+
+@pytest.mark.parametrize("how", ["rotated", "emptied", "deleted"])
+async def test_a_follower_gets_the_first_lines_after_its_file_is_gone(
+    tmp_path: Path, how: str
+) -> None:
+    path, container = tmp_path / logfile.NAME, Container(RECORD, State(status="running"))
+    writer = logfile.Writer(str(path), 100, 1)
+    writer.write(1, b"x" * 90 + b"\n", 1)
+    logs = Logs(directory=lambda _: tmp_path, clock=SystemClock(), follow=tell_shim)
+    async with contextlib.aclosing(each(logs.batches(container, LogQuery(follow=True)))) as lines:
+        await anext(lines)
+        if how == "emptied":
+            os.truncate(path, 0)
+        elif how == "deleted":
+            path.unlink()
+        writer.write(1, b"request\n", 2)
+        writer.write(2, b"error\n", 3)
+        writer.close()
+        container.current.status = "exited"
+        assert [line.data async for line in lines] == [b"request\n", b"error\n"]
