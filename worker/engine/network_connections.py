@@ -269,7 +269,7 @@ def _of_cluster(ref: str, point: EndpointConfig) -> Attachment:
     fixed = point.ipam_config or EndpointIPAM()
     driver_opts.check(ref, point.driver_opts or {})
     refused = {
-        "MacAddress": point.mac_address,
+        "MacAddress": _own_mac(point),
         "Links": point.links,
     }
     for field, value in refused.items():

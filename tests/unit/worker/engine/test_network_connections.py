@@ -229,3 +229,9 @@ async def test_a_network_with_its_id_as_mode_and_its_name_as_endpoint_is_attache
     record = engine.find(await engine.create(body)).record
     await engine.close()
     assert record.attachments == (replace(ONE, aliases=("db",)), TWO)
+
+
+def test_an_endpoint_on_a_cluster_network_can_be_copied_from_inspect(tmp_path: Path) -> None:
+    shown = EndpointConfig(mac_address="02:42:0a:00:00:09", ip_address="10.0.0.9")
+    found = connections(tmp_path, in_cluster=True).attachment("net", shown)
+    assert found == Attachment(network_id="", network_name="net", shared=True)
