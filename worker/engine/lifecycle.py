@@ -399,17 +399,21 @@ class Lifecycle:
         work = self._stop(container, timeout_s, number)
         await self._background.finish(work, f"stop {container.name}")
 
+    async def _cancel_restart(self, container: Container) -> None:
+        """If the container waits for its restart, leave it stopped."""
+        async with container.lock:  # a start in progress holds the lock
+            if container.state == "restarting":
+                self.forget_restart(container)
+                self._delays.pop(container.id, None)
+                container.current.status = "exited"
+                container.current.manually_stopped = True
+                await self.save(container)
+                self.on_ended(container)
+                container.wake_waiters()
+
     async def _stop(self, container: Container, timeout_s: float | None, number: int) -> None:
         if not container.live:
-            async with container.lock:  # a start in progress holds the lock
-                if container.state == "restarting":
-                    self.forget_restart(container)
-                    container.current.status = "exited"
-                    container.current.manually_stopped = True
-                    await self.save(container)
-                    self.on_ended(container)
-                    container.wake_waiters()
-                    return
+            await self._cancel_restart(container)
         if not container.live:
             return
         seen = container.exits
@@ -474,9 +478,13 @@ class Lifecycle:
     async def kill(self, container: Container, signal: str) -> None:
         """Send a signal. After SIGKILL, wait until the container has ended."""
         number = signals.number(signal)
+        stop_signal = signals.number(container.config.stop_signal or "SIGTERM")
+        if container.state == "restarting" and number in (9, stop_signal):
+            await self._background.finish(self._cancel_restart(container), f"kill {container.name}")
+            if not container.live:
+                return
         if not container.live:
             raise Conflict(f"cannot kill container: {container.name}: container is not running")
-        stop_signal = signals.number(container.config.stop_signal or "SIGTERM")
         if number in (9, stop_signal):
             container.current.manually_stopped = True
         if number == 9:

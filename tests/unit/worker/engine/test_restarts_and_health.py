@@ -523,3 +523,22 @@ async def test_a_paused_container_may_end_before_it_is_thawed(
     await getattr(engine, action)(container.id, signal="SIGKILL")
     assert container.state == ("running" if action == "restart" else "exited")
     await engine.close()
+
+
+@pytest.mark.parametrize("signal", ["SIGKILL", "SIGTERM"])
+async def test_kill_ends_a_restart_loop(engine: Engine, shim: Kept, signal: str) -> None:
+    container = await run_container(engine, "always")
+    shim.end(container.id, 1)
+    await container.until(lambda c: c.state == "restarting")
+    await engine.kill(container.id, signal)
+    await asyncio.sleep(3600)
+    assert (container.state, len(shim.starts)) == ("exited", 1)
+
+
+async def test_a_start_by_the_user_resets_the_restart_delay(engine: Engine, shim: Kept) -> None:
+    shim.lifetime = (1.0, 1)
+    container = await run_container(engine, "always")
+    await container.until(lambda c: c.current.restart_count >= 12 and c.state == "restarting")
+    await engine.restart(container.id)
+    await container.until(lambda c: c.current.restart_count == 1)
+    assert pauses(shim, 1.0)[-1] == 0.1
