@@ -18,6 +18,7 @@ from worker.engine.inspect import time
 from worker.runtime.cgroups import Hierarchy, Usage
 
 _PS_S = 10.0
+_PS_PIDS = 16_000  # more do not fit into one argument
 _COLUMN = "ppid|uid|user|comm|args|cmd|command|stat|time|etime|rss|vsz|pcpu|pmem|%cpu|%mem|nlwp"
 _PLAIN = re.compile(rf"|-[eAfFlw]+|-?[aux]+w*|(-e |)-e?o ?pid(,({_COLUMN}))*")
 _TICK = os.sysconf("SC_CLK_TCK")
@@ -148,8 +149,12 @@ def ps(hierarchy: Hierarchy, cgroup: str, arguments: str) -> dict[str, Any]:
     except ValueError as error:
         raise Invalid(f"ps_args = {arguments[:80]!r}: {error}") from error
     own = {str(pid) for pid in hierarchy.pids(cgroup)}
+    # By itself, ps selects only processes with the daemon's user and terminal.
+    chosen = [f"-q{','.join(sorted(own, key=int))}"] if 0 < len(own) <= _PS_PIDS else []
     try:
-        done = programs.run(["ps", *words], _PS_S)
+        done = programs.run(["ps", *words, *chosen], _PS_S)
+        if chosen and done.returncode != 0:  # some options, such as --sort, exclude -q
+            done = programs.run(["ps", *words], _PS_S)
     except FileNotFoundError:
         raise NotSupported("the machine has no ps; leave the arguments out") from None
     except subprocess.TimeoutExpired:

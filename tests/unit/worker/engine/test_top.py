@@ -2,7 +2,10 @@
 
 import datetime as dt
 import os
+import subprocess
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
@@ -57,3 +60,11 @@ async def test_a_container_that_has_just_ended_has_no_processes(
         with pytest.raises(Conflict, match="web is not running"):
             await engine.statistics.top("web", arguments)
     await engine.close()
+
+
+@pytest.mark.parametrize("arguments", ["-o pid,comm", "-f", "u", "aux", "axf", "-e --sort rss"])
+def test_options_of_ps_need_not_select_the_containers_processes(arguments: str) -> None:
+    """By itself, ps shows only processes with the user and the terminal of its caller."""
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, start_new_session=True) as process:
+        hierarchy: Any = SimpleNamespace(pids=lambda _: [process.pid])
+        assert len(stats.ps(hierarchy, "", arguments)["Processes"]) == 1
