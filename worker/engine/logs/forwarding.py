@@ -77,7 +77,7 @@ class Forwarding:
                     hostname=self._hostname or socket.gethostname(),
                 )
                 driver = load(log.type, options.own(log.config or {}), source)
-                directory = self._directory(container.id)
+                directory, started_at = self._directory(container.id), container.started_at
                 try:
                     await Forwarder(
                         container=container, directory=directory, logs=self._logs, driver=driver
@@ -89,7 +89,8 @@ class Forwarding:
                         raise asyncio.CancelledError from error
                     await asyncio.sleep(_AGAIN_S)
                     continue
-                if not container.live:  # otherwise the container was started again meanwhile
+                # The container may have been started again meanwhile, and even have ended again.
+                if not container.live and container.started_at == started_at:
                     return
         finally:
             del self._tasks[container.id]

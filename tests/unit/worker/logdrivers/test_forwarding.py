@@ -370,3 +370,30 @@ async def test_tls_sends_a_client_certificate_and_checks_the_server(
         listener.close()
         await listener.wait_closed()
     assert heard.empty()
+
+
+async def test_a_run_that_ends_while_the_previous_one_is_sent_is_sent_too(
+    tmp_path: Path, server: LogServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host = HostConfig(log_config=LogConfig(type="syslog"))
+    container = Container(replace(RECORD, host_config=host), State(status="exited"))
+
+    async def follow(_: Container, on: bool) -> None:
+        """Do nothing, because the container has ended."""
+
+    async def run_again(_: Connection) -> None:
+        if container.started_at == ZERO_TIME:
+            container.current.started_at = SystemClock().now()
+            forwarding.begin(container)
+            write(tmp_path, range(2, 4))
+
+    monkeypatch.setattr(Connection, "close", run_again)
+    logs = Logs(directory=lambda _: tmp_path, clock=SystemClock(), follow=follow)
+    background = BackgroundTasks()
+    forwarding = Forwarding(
+        directory=lambda _: tmp_path, logs=logs, background=background, hostname="m1"
+    )
+    write(tmp_path, range(2))
+    forwarding.begin(container)
+    await background.wait()
+    assert server.received == [0, 1, 2, 3]
