@@ -88,7 +88,7 @@ class Watch:
         """Return the progress of `service`.
 
         `service` must include the field `ServiceStatus`. `tasks` must contain only the service's
-        tasks with the current spec. For `around`, see `Setbacks.look`.
+        tasks with the current spec, unless it is scaled to 0. For `around`, see `Setbacks.look`.
         """
         next_run = service.get("JobStatus", {}).get("NextExecution")
         if next_run and not self._forced:
@@ -102,6 +102,9 @@ class Watch:
         return now if now.over or hopeless is None else Progress(now.text, True, hopeless)
 
     def _of_service(self, service: Service, tasks: list[Task], nodes: list[Node]) -> Progress:
+        if _is_scaled_to_zero(service) and (left := _with_process(tasks, nodes)):
+            # The user's next command may copy or remove the files that they still write.
+            return Progress(f"waiting for {fmt.counted(left, 'task')} to stop")
         status, counts = service.get("UpdateStatus") or {}, service.get("ServiceStatus") or {}
         running, wanted, trouble = count(service, tasks, nodes)
         is_global = "Global" in service["Spec"]["Mode"]
@@ -184,6 +187,19 @@ class Watch:
         return None
 
 
+def _is_scaled_to_zero(service: Service) -> bool:
+    return not service["Spec"]["Mode"].get("Replicated", {}).get("Replicas", 1)
+
+
+def _with_process(tasks: list[Task], nodes: list[Node]) -> int:
+    """Count the tasks that have a process. A node that is down would never report their end."""
+    up = {node["ID"] for node in nodes if node["Status"]["State"] != "down"}
+    return sum(
+        task["Status"]["State"] in ("starting", "running") and task.get("NodeID") in up
+        for task in tasks
+    )
+
+
 def image_checks(client: Client) -> Callable[[str], bool]:
     """Return a function that says whether an image defines a health check.
 
@@ -233,7 +249,8 @@ def _ask(client: Client, service_id: str, watch: Watch, managers: ManagerWait) -
             found = client.get("/services", filters={"id": [service_id]}, status=True)
             if not found:
                 raise CliError("the service was removed before all its tasks ran")
-            tasks = client.get("/tasks", filters={"service": [service_id], "_up-to-date": ["true"]})
+            current = {} if _is_scaled_to_zero(found[0]) else {"_up-to-date": ["true"]}
+            tasks = client.get("/tasks", filters={"service": [service_id], **current})
             now = watch.progress(found[0], tasks, client.get("/nodes"))
         except ApiError as error:
             managers.check(error)

@@ -75,3 +75,14 @@ def test_the_health_check_of_the_image_counts_unless_disabled(
     checked = service(Image="web:1", Healthcheck={"Test": test})
     watch = Watch(clock=Clock(), has_check={"web:1"}.__contains__)
     assert watch.progress(checked, [task("a")], NODES) == expected
+
+
+@pytest.mark.parametrize("state", ["starting", "running"])
+def test_scaling_to_zero_waits_until_the_tasks_have_stopped(state: str) -> None:
+    """The next command may copy or remove their files."""
+    stopped = service(Healthcheck={"Test": ["CMD", "true"]})
+    stopped["Spec"]["Mode"]["Replicated"]["Replicas"] = 0
+    last = task("a", state) | {"DesiredState": "remove"}
+    assert Watch().progress(stopped, [last], NODES) == Progress("waiting for 1 task to stop")
+    assert Watch().progress(stopped, [last], [{"ID": "n", "Status": {"State": "down"}}]).over
+    assert Watch().progress(stopped, [last | {"Status": {"State": "shutdown"}}], NODES).over
