@@ -70,7 +70,7 @@ class Setbacks:
         is_job = mode_name(service["Spec"]["Mode"]).endswith("-job")
         failed = self._note_failures(service, tasks, now, is_job=is_job)
         states = [self._state(task, is_job=is_job) for task in tasks if _is_wanted(task)]
-        states.append(_service_state(service, is_empty=not tasks))
+        states.append(_service_state(service, is_empty=not states))
         self.activity, reason = max(states, key=lambda state: (state[0], bool(state[1])))
         is_blocked = any(activity is Activity.BLOCKED for activity, _ in states)
         activity = max(self.activity, around or Activity.IDLE)

@@ -192,3 +192,9 @@ def test_a_second_writer_of_a_volume_is_blocked_and_has_no_dependency():
         now = watch.progress(cluster.get("/services")[0], twin(0), NODES)
     assert str(now.failure).endswith(reason)
     assert Cluster({"app": DEPENDS, "db": twin}).deploy().startswith("db: a task could not start")
+
+
+def test_a_global_service_with_only_ended_tasks_and_no_node_fails():
+    spec = {"Mode": {"Global": {}}, "TaskTemplate": {}}
+    slots = {"app": lambda _: [task(0, "shutdown", desired="shutdown")]}
+    assert "no node is available" in Cluster(slots, app={"Spec": spec}).deploy()
