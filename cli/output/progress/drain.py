@@ -64,15 +64,22 @@ def wait_drained(
 def _left(client: Client, node_id: str, managers: ManagerWait) -> list[Task] | None:
     """Return the tasks that are still on the node, or None if no manager can answer now.
 
-    Raises CliError, also if no manager has answered for a long time.
+    Raises CliError, also if the node is down, or no manager has answered for a long time.
     """
     try:
         tasks: list[Task] = client.get("/tasks", filters={"node": [node_id]})
+        left = [task for task in tasks if task["Status"]["State"] not in GONE]
+        is_down = left and client.get(f"/nodes/{node_id}")["Status"]["State"] == "down"
     except ApiError as error:
         managers.check(error)
         return None
     managers.answered()
-    return [task for task in tasks if task["Status"]["State"] not in GONE]
+    if is_down:
+        raise CliError(
+            f"the node is down, so {fmt.counted(len(left), 'task')} may still run there; it stays "
+            "drained, and stops its tasks when it returns; see: shoal why"
+        )
+    return left
 
 
 def _waiting(client: Client, node_id: str) -> set[str]:

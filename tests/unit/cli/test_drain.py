@@ -6,7 +6,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from cli.daemon.client import Client
-from cli.daemon.errors import ApiError
+from cli.daemon.errors import ApiError, CliError
 from cli.main import shoal
 from cli.output.progress.drain import DrainTimeout, wait_drained
 
@@ -14,10 +14,12 @@ from cli.output.progress.drain import DrainTimeout, wait_drained
 class _Node:
     """Plays a node whose tasks end one after the other."""
 
-    def __init__(self, *left: int) -> None:
-        self._left = list(left)
+    def __init__(self, *left: int, state: str = "ready") -> None:
+        self._left, self._state = list(left), state
 
-    def get(self, path: str, **query: Any) -> list[dict[str, Any]]:
+    def get(self, path: str, **query: Any) -> Any:
+        if path == "/nodes/n1":
+            return {"Status": {"State": self._state}}
         if "desired-state" in query["filters"]:
             return []
         assert (path, query["filters"]) == ("/tasks", {"node": ["n1"]})
@@ -155,3 +157,9 @@ def test_a_node_that_leaves_names_the_volumes_that_it_takes_along(
         monkeypatch, "swarm", "leave", json=[container], volumes=ApiError(503, "no manager")
     )
     assert (result.exit_code, changes) == (0, ["/swarm/leave"])
+
+
+def test_a_drain_does_not_wait_for_a_node_that_is_down() -> None:
+    with pytest.raises(CliError, match="the node is down, so 2 tasks may still run there"):
+        wait_drained(_Node(2, state="down"), "n1", 0)  # type: ignore[arg-type]
+    wait_drained(_Node(0, state="down"), "n1", 0)  # type: ignore[arg-type]
