@@ -186,7 +186,9 @@ def show_logs(client: Client, refs: tuple[str, ...], query: LogQuery, name: Name
                     yield Line(time, next(numbers), stream, task_id, text)
         except (CliError, OSError, HttpError) as error:
             why = str(error) or type(error).__name__
-            errors.append(f"the log of {ref} is not complete: {why}")
+            errors.append(message := f"the log of {ref} is not complete: {why}")
+            if query.follow and len(refs) > 1:  # the other logs may never end
+                yield Line("", next(numbers), 2, "", printable(f"Warning: {message}"))
 
     logs = [read(ref, log) for ref, log in zip(refs, found, strict=True)]
     end_with_reader()

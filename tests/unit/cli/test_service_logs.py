@@ -215,3 +215,16 @@ def test_a_wrong_time_is_refused_before_any_log_is_read(shop: dict[str, bytes]) 
     run = CliRunner().invoke(shoal, ["-H", "unix:///none", *command])
     assert run.exit_code == 2
     assert "--since" in run.stderr
+
+
+def test_a_followed_log_that_breaks_off_is_reported_at_once(
+    shop: dict[str, bytes], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The other logs go on until Ctrl-C, so the error at the end is never printed."""
+
+    def broken(*_: object, **__: object) -> None:
+        raise ApiError(503, "node one is away")
+
+    monkeypatch.setattr(Client, "open", broken)
+    run = CliRunner().invoke(shoal, ["-H", "unix:///none", "stack", "logs", "-f", "shop"])
+    assert "Warning: the log of shop_web is not complete: node one is away\n" in run.stderr
