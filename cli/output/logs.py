@@ -82,7 +82,7 @@ def moment(text: str, flag: str) -> str | None:
         return str(dt.datetime.fromisoformat(text).astimezone(dt.UTC).timestamp())
     except ValueError:
         pass
-    if re.fullmatch(r"\d{9,}(\.\d+)?", text):
+    if re.fullmatch(r"\d{9,}(\.\d+)?", text) or (text, flag) == ("0", "--since"):
         return text
     try:
         before = DURATION.convert(text, None, None) / 1_000_000_000

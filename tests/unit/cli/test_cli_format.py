@@ -5,6 +5,7 @@ import datetime as dt
 import pytest
 
 from cli.output import format as fmt
+from cli.output.logs import moment
 
 NOW = dt.datetime(2024, 5, 1, 12, tzinfo=dt.UTC)
 
@@ -151,3 +152,7 @@ def test_the_rows_of_a_table_template_can_differ_in_length(capsys):
     items = [{"Note": "a\tb"}, {"Note": "c"}]
     fmt.show(HEADINGS, ROWS, items, quiet=False, output="table {{.Note}}")
     assert capsys.readouterr().out == "NOTE\na      b\nc\n"
+
+
+def test_the_time_0_is_the_year_1970_as_in_docker():
+    assert moment("0", "--since") == "0"
