@@ -26,7 +26,7 @@ def new_file(name: str, *, private: bool = False) -> Iterator[BinaryIO]:
     path = Path(name)
     temporary = path.parent / f".{path.name}.new"  # `with_name` refuses the path "."
     try:
-        if _is_device(path):
+        if _is_device(path) or is_link_to_output(path):
             with path.open("wb") as target:
                 yield target
             return
@@ -44,6 +44,15 @@ def new_file(name: str, *, private: bool = False) -> Iterator[BinaryIO]:
     finally:
         with contextlib.suppress(OSError):
             temporary.unlink()
+
+
+def is_link_to_output(path: Path) -> bool:
+    """Whether `path` is a link such as /dev/stdout, which root could replace by a file."""
+    try:
+        found = path.stat()
+        return path.is_symlink() and any(os.path.samestat(found, os.fstat(fd)) for fd in (1, 2))
+    except OSError:
+        return False
 
 
 def _is_device(path: Path) -> bool:

@@ -17,7 +17,7 @@ from cli.daemon.client import Client
 from cli.daemon.connection import Response
 from cli.daemon.errors import ApiError, CliError
 from cli.output.command import CONTAINER, pass_client
-from cli.output.new_file import CHUNK, write_archive
+from cli.output.new_file import CHUNK, is_link_to_output, write_archive
 from cli.output.unpack import unpack
 
 _STAT_HEADER = "X-Docker-Container-Path-Stat"
@@ -91,6 +91,8 @@ def _copy_out(client: Client, ref: str, path: str, target: str, how: How) -> Non
         raise click.UsageError(
             "the archive would go to the terminal: redirect it to a file or a pipe"
         )
+    if is_link_to_output(Path(target)):
+        raise CliError(f"cannot copy to {target}: write - as the target, and add: | tar -xO")
     here, source = Path(target), _followed(client, ref, path)[0] if how.follow else path
     response = client.open("GET", f"/containers/{ref}/archive", query={"path": source})
     if target == "-":

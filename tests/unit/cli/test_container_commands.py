@@ -671,3 +671,9 @@ def test_cp_of_a_dot_copies_the_contents(monkeypatch: pytest.MonkeyPatch, source
 
 def test_an_empty_health_command_keeps_the_check_of_the_image() -> None:
     assert "Healthcheck" not in container_create.request({"image": "a", "health_cmd": ""}, {}, ())
+
+
+def test_cp_does_not_replace_a_link_to_standard_output(tmp_path: Path) -> None:
+    (link := tmp_path / "stdout").symlink_to("/proc/self/fd/1")
+    run = CliRunner().invoke(shoal, ["-H", "unix:///none", "cp", "web:/f", str(link)])
+    assert "write - as the target" in str(run.exception)

@@ -51,3 +51,13 @@ def test_the_current_directory_is_no_file(tmp_path: Path, monkeypatch: pytest.Mo
     monkeypatch.chdir(tmp_path)
     with pytest.raises(CliError, match=r"cannot write \.: it is a directory"), new_file("."):
         pass
+
+
+def test_a_link_to_redirected_standard_output_is_not_replaced(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    """As in `--output /dev/stdout > FILE`."""
+    (link := tmp_path / "stdout").symlink_to("/proc/self/fd/1")
+    with new_file(str(link)) as file:
+        file.write(b"data")
+    assert (link.is_symlink(), capfd.readouterr().out) == (True, "data")
