@@ -77,10 +77,10 @@ class Follower:
 
     def _cancel(self) -> str:
         """Cancel the change, and return what has happened."""
-        if not self._id:
+        if not self._id:  # the leader may begin before it notices that the connection has ended
             return (
-                "Stopped. If the new volume was not complete yet, nothing is changed, and the "
-                "service starts again with the old one"
+                "The cluster has not confirmed the stop. If the change continues, cancel it: "
+                f"shoal volume cancel {self._name}"
             )
         try:
             return str(self._client.delete(change_path(self._name), id=self._id)["Message"])

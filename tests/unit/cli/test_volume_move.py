@@ -112,3 +112,7 @@ def test_detach_returns_only_if_the_daemon_goes_on_alone(daemon: Daemon) -> None
     assert (result.exit_code, result.stdout.split(": ")[-1]) == (0, "shoal volume wait data\n")
     earlier_release = daemon.answer((*MOVE, "--detach"), *STEPS[2:], {"IsDone": True})
     assert earlier_release.stdout.endswith("starting service db on m3\n")
+
+
+def test_ctrl_c_before_the_first_report_does_not_promise_a_stop(daemon: Daemon) -> None:
+    assert "shoal volume cancel data" in daemon.answer(MOVE, KeyboardInterrupt()).stderr

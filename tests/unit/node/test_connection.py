@@ -2,15 +2,17 @@
 
 import asyncio
 import socket
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
 from pathlib import Path
 from typing import Any
 
 import pytest
 from aiohttp import web
 
+from common.model.base import Model
+from node.api.server.progress import send_progress
 from node.api.server.streaming import until_gone
-from node.listeners.http_connection import serve
+from node.listeners.http_connection import is_disconnected, serve
 
 pytestmark = pytest.mark.real_time
 
@@ -46,7 +48,20 @@ async def ask(tmp_path: Path, ended: asyncio.Event) -> AsyncIterator[Ask]:
         ended.set()
         return connection
 
+    async def steps() -> AsyncGenerator[Model, None]:
+        ended.set()
+        yield Model()
+
+    async def restore(request: web.Request) -> web.StreamResponse:
+        while not is_disconnected(request):  # noqa: ASYNC110  no event tells that
+            await asyncio.sleep(0)
+        try:
+            return await send_progress(request, steps())
+        except ConnectionResetError:
+            return web.Response()
+
     app = web.Application()
+    app.router.add_post("/restore", restore)
     app.router.add_get("/websocket", websocket)
     app.router.add_route("*", "/size", size)
     app.router.add_get("/endless", until_gone(endless))
@@ -101,3 +116,8 @@ async def test_endless_answers_end_when_the_client_ends_its_input(
     await ask(asked)
     async with asyncio.timeout(5):
         await ended.wait()
+
+
+async def test_no_step_begins_for_a_client_that_has_gone(ask: Ask, ended: asyncio.Event) -> None:
+    await ask("POST /restore HTTP/1.0\r\n\r\n")
+    assert not ended.is_set()
