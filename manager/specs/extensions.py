@@ -464,9 +464,8 @@ def devices(name: str, text: str) -> tuple[str, ...]:
 
 def ranges(name: str, text: str) -> tuple[str, ...]:
     """Parse address ranges such as 10.0.0.0/8,192.0.2.1. Raises Invalid."""
-    text = re.sub(
-        r"(?<=[0-9a-fA-F:])%[^/,]*", "", text
-    )  # a scope id may be any text, and has no place in a range
+    # A scope id may be any text, and has no place in a range.
+    text = re.sub(r"(?<=[0-9a-fA-F:])%[^/,]*", "", text)
     try:
         found = [str(ip_network(part.strip())) for part in text.split(",") if part.strip()]
     except ValueError as error:
