@@ -310,3 +310,11 @@ def test_prune_removes_unused_containers_volumes_and_images(shoal: Docker) -> No
     assert "kept" in shoal("volume", "prune", "-a", "-f")
     assert "Total reclaimed space" in shoal("image", "prune", "-f")
     assert shoal("volume", "ls", "-q") == ""
+
+
+def test_start_attached_does_not_remove_a_paused_container(shoal: Docker) -> None:
+    shoal("run", "-d", "--rm", "--name", "frozen", BOX, "sleep", "1000")
+    shoal("pause", "frozen")
+    assert "paused" in shoal.refused("start", "-a", "frozen")
+    assert shoal("inspect", "-f", "{{.State.Status}}", "frozen") == "paused"
+    shoal("rm", "-f", "frozen")

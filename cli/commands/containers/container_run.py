@@ -181,14 +181,15 @@ def start_attached(client: Client, ref: str, how: Joined) -> int:
     If the user detaches from the terminal, return 0 at once. If a container with --rm cannot start,
     remove it. Raises CliError.
     """
-    removes = client.get(f"/containers/{ref}/json")["HostConfig"]["AutoRemove"]
+    found = client.get(f"/containers/{ref}/json")
+    removes = found["HostConfig"]["AutoRemove"]
     try:
         raw, begun = _attach(client, ref, how)
         query: dict[str, object] = {"condition": "removed" if removes else "next-exit"}
         waiting = client.open("POST", f"/containers/{ref}/wait", query=query)
         client.post(f"/containers/{ref}/start")
     except CliError:
-        if removes:
+        if removes and not found["State"]["Running"]:
             with contextlib.suppress(ApiError):  # the daemon may have removed it already
                 client.delete(f"/containers/{ref}", force=True)
         raise
