@@ -41,7 +41,16 @@ class DockerIgnore:
     def __init__(self, text: str) -> None:
         """Read the patterns in `text`. Raises ValueError for an invalid pattern."""
         self._patterns = [(is_exception, deep_glob(line)) for is_exception, line in _lines(text)]
-        self.has_exceptions = any(is_exception for is_exception, _ in self._patterns)
+        # The text of each exception before its first wildcard
+        self._starts = [
+            re.split(r"[*?[\\]", line)[0] for is_exception, line in _lines(text) if is_exception
+        ]
+        self.has_exceptions = bool(self._starts)
+
+    def may_include_below(self, directory: str) -> bool:
+        """Whether an exception can match something in the excluded `directory`."""
+        inside = f"{directory}/"
+        return any(inside.startswith(start) or start.startswith(inside) for start in self._starts)
 
     def __contains__(self, path: str) -> bool:
         """Whether `path`, relative to the context's root, is excluded from the build."""

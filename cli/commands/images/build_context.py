@@ -153,14 +153,20 @@ def _packed(
 
 
 def _walk(directory: Path, below: str, ignored: DockerIgnore, always: set[str]) -> Iterator[str]:
-    for entry in sorted(os.scandir(directory / below), key=lambda entry: entry.name):
+    try:
+        entries = sorted(os.scandir(directory / below), key=lambda entry: entry.name)
+    except (PermissionError, FileNotFoundError):
+        if below and below in ignored:  # it is only searched for exceptions
+            return
+        raise
+    for entry in entries:
         path = f"{below}/{entry.name}".lstrip("/")
         out = path in ignored and path not in always
         if not out:
             yield path
         if entry.is_dir(follow_symlinks=False):
             holds = any(name.startswith(f"{path}/") for name in always)
-            if not out or ignored.has_exceptions or holds:
+            if not out or ignored.may_include_below(path) or holds:
                 for inner in _walk(directory, path, ignored, always):
                     # Send an ignored directory if it contains a file that is not ignored. This
                     # preserves the directory's mode and time.

@@ -1,6 +1,7 @@
 """Tests which files `shoal build` sends, and which ones .dockerignore excludes."""
 
 import io
+import os
 import tarfile
 from pathlib import Path
 
@@ -140,3 +141,30 @@ def test_error_names_a_file_that_disappears_during_a_build(
     chunks = build_context.from_directory(tmp_path, "", io.BytesIO()).chunks
     with pytest.raises(CliError, match=f"cannot read {tmp_path}/gone: No such file"):
         list(chunks)
+
+
+@pytest.mark.parametrize(("exception", "is_tried"), [("!README.md", False), ("!**/a", True)])
+def test_an_ignored_directory_need_not_be_readable(
+    directory: Path, monkeypatch: pytest.MonkeyPatch, exception: str, is_tried: bool
+) -> None:
+    scandir, tried = os.scandir, []
+
+    def refuse(path: Path) -> object:
+        if path == directory / "out":
+            tried.append(path)
+            raise PermissionError(13, "Permission denied", str(path))
+        return scandir(path)
+
+    monkeypatch.setattr(os, "scandir", refuse)
+    (directory / ".dockerignore").write_text(f"out\n{exception}")
+    assert "keep/a" in sent(build_context.from_directory(directory, "", io.BytesIO()))
+    assert bool(tried) == is_tried
+    (directory / ".dockerignore").write_text(exception)
+    with pytest.raises(CliError, match="Permission denied"):
+        sent(build_context.from_directory(directory, "", io.BytesIO()))
+
+
+@pytest.mark.parametrize("exception", ["out/b", "o*/b", "ou?/b", "[o]ut/b", "**/b", "\\out/b"])
+def test_exceptions_reach_into_an_ignored_directory(directory: Path, exception: str) -> None:
+    (directory / ".dockerignore").write_text(f"out\n!{exception}")
+    assert "out/b" in sent(build_context.from_directory(directory, "", io.BytesIO()))
