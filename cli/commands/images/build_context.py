@@ -16,7 +16,7 @@ from cli.flags import small_files
 from common.docker.dockerignore import FILE, DockerIgnore, names
 
 CHUNK = 1024 * 1024
-# Name in the archive for a Dockerfile that `-f` takes from standard input or from another directory
+# Name in the archive for a Dockerfile from standard input, from another directory, or behind a link
 _ELSEWHERE = ".dockerfile-from-elsewhere"
 _PACKED = (b"\x1f\x8b", b"BZh", b"\xfd7zXZ")
 _Piece = tarfile.TarInfo | bytes  # the header of a file, or some of its data
@@ -43,22 +43,27 @@ def from_directory(directory: Path, dockerfile: str, stdin: IO[bytes]) -> Contex
             f"{directory} is not a directory: name the directory with the files for the build (for "
             "a Git repository, clone it first)"
         )
-    extra, name, listing = b"", "Dockerfile", None
+    extra, name, listings = b"", "Dockerfile", [directory / FILE]
     if dockerfile == "-":
         extra, name = _dockerfile_from(stdin), _ELSEWHERE
         if not extra:
             raise CliError("standard input is empty: send a Dockerfile")
-    elif dockerfile:
-        path = Path(dockerfile).resolve()
-        try:
-            name = path.relative_to(directory.resolve()).as_posix()
-        except ValueError:  # the Dockerfile is outside the directory
-            extra, name, listing = _read(path), _ELSEWHERE, Path(f"{path}{FILE}")
-    elif not (directory / name).exists() and (directory / name.lower()).exists():
-        name = name.lower()
-    if not extra and not (directory / name).is_file():
-        raise CliError(f"there is no {directory / name}: name the Dockerfile with -f")
-    text = _ignored([listing or directory / f"{name}{FILE}", directory / FILE])
+    else:
+        if not (directory / name).exists() and (directory / name.lower()).exists():
+            name = name.lower()
+        path = Path(dockerfile) if dockerfile else directory / name
+        if not path.exists() or path.is_dir():
+            raise CliError(f"there is no {path}: name the Dockerfile with -f")
+        real, root = path.resolve(), directory.resolve()
+        listings[:0] = [Path(f"{one}{FILE}") for one in ((path, real) if dockerfile else (path,))]
+        # The daemon may not get the target of a link.
+        if real.is_relative_to(root) and not path.is_symlink():
+            name = real.relative_to(root).as_posix()
+        else:
+            extra, name = _read(path), _ELSEWHERE
+            if not extra:
+                raise CliError(f"{path} is empty: a Dockerfile needs a line with FROM")
+    text = _ignored(listings)
     more = {}
     # Add the Dockerfile and a .dockerignore file for it, which lists both: COPY must ignore them.
     if extra:

@@ -10,6 +10,7 @@ import pytest
 from cli.commands.images import build, build_context
 from cli.daemon.errors import CliError
 from common.docker.dockerignore import DockerIgnore
+from worker.builder.context import dockerfile
 
 
 @pytest.mark.parametrize(
@@ -168,3 +169,33 @@ def test_an_ignored_directory_need_not_be_readable(
 def test_exceptions_reach_into_an_ignored_directory(directory: Path, exception: str) -> None:
     (directory / ".dockerignore").write_text(f"out\n!{exception}")
     assert "out/b" in sent(build_context.from_directory(directory, "", io.BytesIO()))
+
+
+@pytest.mark.parametrize("linked", ["Dockerfile", ".dockerignore"])
+def test_the_files_that_describe_a_build_can_be_links(tmp_path: Path, linked: str) -> None:
+    web, received = tmp_path / "web", tmp_path / "daemon/context"
+    web.mkdir()
+    for name, text in (("Dockerfile", "FROM x"), (".dockerignore", "key"), ("key", "")):
+        (web / name).write_text(text)
+    (web / linked).rename(tmp_path / linked)
+    (web / linked).symlink_to(f"../{linked}")
+    found = build_context.from_directory(web, "", io.BytesIO())
+    received.mkdir(parents=True)
+    for name, data in sent(found).items():
+        if name == linked:
+            (received / name).symlink_to(data.decode())
+        else:
+            (received / name).write_bytes(data)
+    root = os.open(received, os.O_RDONLY)
+    try:
+        assert dockerfile(root, found.dockerfile) == "FROM x"
+    finally:
+        os.close(root)
+    assert sorted(os.listdir(received)) == [".dockerignore", "Dockerfile"]
+
+
+def test_the_ignore_file_beside_a_linked_dockerfile_counts(directory: Path) -> None:
+    (directory / "web").symlink_to("Dockerfile")
+    (directory / "web.dockerignore").write_text("out")
+    found = build_context.from_directory(directory, str(directory / "web"), io.BytesIO())
+    assert "out/b" not in sent(found)
