@@ -318,3 +318,19 @@ def test_start_attached_does_not_remove_a_paused_container(shoal: Docker) -> Non
     assert "paused" in shoal.refused("start", "-a", "frozen")
     assert shoal("inspect", "-f", "{{.State.Status}}", "frozen") == "paused"
     shoal("rm", "-f", "frozen")
+
+
+def test_debug_shows_the_files_of_a_container_with_the_host_s_processes(shoal: Docker) -> None:
+    shoal("run", "-d", "--name", "exporter", "--pid", "host", BOX, "sleep", "1000")
+    shoal("exec", "exporter", "touch", "/mine")
+    done = shoal.run("debug", "--image", BOX, "exporter", "ls", "/target/mine", data=b"")
+    shoal("rm", "-f", "exporter")
+    assert done.stdout == "/target/mine\n", done.stderr
+
+
+def test_debug_does_not_show_the_files_of_another_container(shoal: Docker, box: str) -> None:
+    shoal("run", "-d", "--name", "sidecar", "--pid", f"container:{box}", BOX, "sleep", "1000")
+    done = shoal.run("debug", "--image", BOX, "sidecar", "test", "-e", "/target", data=b"")
+    shoal("rm", "-f", "sidecar")
+    assert done.returncode == 1
+    assert "/proc/PID/root" in done.stderr

@@ -61,20 +61,26 @@ def debug(client: Client, image: str, user: str, ref: str, command: tuple[str, .
         fetch(client, image, err=True)
     tools = image or _tools(client)
     interactive = sys.stdin.isatty() and sys.stdout.isatty()
-    created = client.post(
-        "/containers/create", _request(target["Id"], tools, user, command, interactive)
-    )
+    created = client.post("/containers/create", _request(target, tools, user, command, interactive))
     return _run(client, created["Id"], interactive)
 
 
+def _link_command(target: dict[str, Any]) -> str:
+    """Return a shell command that creates /target. Process 1 may not be the container's."""
+    mode = target["HostConfig"].get("PidMode") or ""
+    if mode.startswith("container:"):  # the API does not tell its PID in that namespace
+        return "echo 'No /target, as the PID namespace is shared: use /proc/PID/root' >&2"
+    return f"ln -sfn /proc/{target['State']['Pid'] if mode == 'host' else 1}/root /target"
+
+
 def _request(
-    target: str, image: str, user: str, command: tuple[str, ...], tty: bool
+    target: dict[str, Any], image: str, user: str, command: tuple[str, ...], tty: bool
 ) -> dict[str, Any]:
-    shared = f"container:{target}"
+    shared = f"container:{target['Id']}"
     return {
         "Image": image,
         # The container creates the link /target when it starts, because images do not have it.
-        "Entrypoint": ["/bin/sh", "-c", 'ln -sfn /proc/1/root /target; exec "$@"', "debug"],
+        "Entrypoint": ["/bin/sh", "-c", f'{_link_command(target)}; exec "$@"', "debug"],
         "Cmd": list(command) or ["/bin/sh"],
         "User": user,
         "Tty": tty,
@@ -83,7 +89,7 @@ def _request(
         "AttachStdin": True,
         "AttachStdout": True,
         "AttachStderr": True,
-        "Labels": {LABEL: target},
+        "Labels": {LABEL: target["Id"]},
         "HostConfig": {
             "AutoRemove": True,
             "PidMode": shared,

@@ -32,7 +32,7 @@ def test_a_missing_image_is_pulled(monkeypatch: pytest.MonkeyPatch) -> None:
     def call(_: Client, method: str, path: str, **__: object) -> object:
         if not pulled and path != "/containers/web/json":
             raise ApiError(404, "No such image: tools")
-        return {"Id": "1", "State": {"Running": True}}
+        return {"Id": "1", "State": {"Running": True}, "HostConfig": {}}
 
     def objects(*_: object, query: dict[str, str], **__: object) -> list[object]:
         pulled.append(query["fromImage"])
