@@ -334,3 +334,15 @@ def test_debug_does_not_show_the_files_of_another_container(shoal: Docker, box: 
     shoal("rm", "-f", "sidecar")
     assert done.returncode == 1
     assert "/proc/PID/root" in done.stderr
+
+
+def test_debug_passes_signals_to_its_command(shoal: Docker, box: str) -> None:
+    script = "trap 'exit 7' TERM; echo ready; while :; do sleep 0.1; done"
+    command = [shoal.program, "debug", "--image", BOX, box, "sh", "-c", script]
+    with subprocess.Popen(
+        command, env=shoal.env, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE
+    ) as client:
+        assert client.stdout is not None
+        assert client.stdout.readline() == b"ready\n"
+        client.terminate()
+        assert client.wait() == 7

@@ -17,10 +17,11 @@ from typing import Any
 
 import click
 
+from cli.commands.containers.container_run import Joined, start_attached
 from cli.commands.images.image import fetch
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError, if_found
-from cli.daemon.terminal import follow_size, raw_terminal, relay_terminal
+from cli.flags.container_options import STREAMS
 from cli.output.command import CONTAINER, pass_client
 
 TOOLS = "shoal-debug"  # name of the image that is made from this machine's busybox
@@ -62,7 +63,7 @@ def debug(client: Client, image: str, user: str, ref: str, command: tuple[str, .
     tools = image or _tools(client)
     interactive = sys.stdin.isatty() and sys.stdout.isatty()
     created = client.post("/containers/create", _request(target, tools, user, command, interactive))
-    return _run(client, created["Id"], interactive)
+    return start_attached(client, created["Id"], Joined(STREAMS, interactive))
 
 
 def _link_command(target: dict[str, Any]) -> str:
@@ -99,28 +100,6 @@ def _request(
             "CapAdd": ["SYS_PTRACE"],  # needed to inspect processes and /proc/1/root
         },
     }
-
-
-def _run(client: Client, helper: str, tty: bool) -> int:
-    """Attach to the container `helper`, start it, and return its exit code when it ends.
-
-    If the user detaches from the terminal, return 0 at once.
-    """
-    query = {"stdin": True, "stdout": True, "stderr": True, "stream": True}
-    try:
-        raw, begun = client.hijack(f"/containers/{helper}/attach", None, **query)
-        waiting = client.open("POST", f"/containers/{helper}/wait", query={"condition": "removed"})
-        client.post(f"/containers/{helper}/start")
-    except CliError:
-        with contextlib.suppress(ApiError):  # the daemon may have removed it already
-            client.delete(f"/containers/{helper}", force=True)
-        raise
-    if tty:
-        follow_size(client, f"/containers/{helper}/resize")
-    with contextlib.closing(raw), raw_terminal(tty):
-        if relay_terminal(raw, begun, stdin=True, is_tty=tty):
-            return 0
-    return client.result(waiting)["StatusCode"]  # type: ignore[no-any-return]
 
 
 def _tools(client: Client) -> str:

@@ -40,7 +40,7 @@ def test_a_missing_image_is_pulled(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr(Client, "call", call)
     monkeypatch.setattr(Client, "objects", objects)
-    monkeypatch.setattr("cli.commands.containers.debug._run", lambda *_: 0)
+    monkeypatch.setattr("cli.commands.containers.debug.start_attached", lambda *_: 0)
     for _ in range(2):
         said = CliRunner().invoke(shoal, "-H unix:///none debug --image tools web")
         assert (said.exit_code, pulled) == (0, ["tools"])
