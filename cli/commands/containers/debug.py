@@ -110,6 +110,8 @@ def _tools(client: Client) -> str:
     with contextlib.suppress(ApiError):
         client.get(f"/images/{TOOLS}/json")
         return TOOLS
+    if (architecture := client.get("/info")["Architecture"]) != os.uname().machine:
+        raise CliError(f"this host has no busybox for {architecture}: add --image busybox")
     found = shutil.which("busybox")
     if found is None or not is_static(Path(found).read_bytes()):
         raise CliError("this host has no static busybox: install busybox-static, or use --image")

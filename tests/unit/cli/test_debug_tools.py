@@ -44,3 +44,14 @@ def test_a_missing_image_is_pulled(monkeypatch: pytest.MonkeyPatch) -> None:
     for _ in range(2):
         said = CliRunner().invoke(shoal, "-H unix:///none debug --image tools web")
         assert (said.exit_code, pulled) == (0, ["tools"])
+
+
+def test_busybox_is_not_sent_to_another_architecture(monkeypatch: pytest.MonkeyPatch) -> None:
+    def call(_: Client, method: str, path: str, **__: object) -> object:
+        if path.startswith("/images/"):
+            raise ApiError(404, "No such image")
+        return {"Architecture": "s390x", "State": {"Running": True}}
+
+    monkeypatch.setattr(Client, "call", call)
+    said = CliRunner().invoke(shoal, "-H unix:///none debug web")
+    assert "--image busybox" in str(said.exception)
