@@ -7,6 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 from cli.commands.host.uninstall import delete, mount_points, remove_sockets, uninstall
+from cli.main import shoal
 
 
 @pytest.fixture
@@ -85,3 +86,9 @@ def test_uninstall_removes_only_sockets_without_a_listener(tmp_path):
         other.touch()
         remove_sockets([*(f"unix://{path}" for path in (left, used, other)), "tcp://127.0.0.1:1"])
     assert sorted(tmp_path.iterdir()) == [other, used]
+
+
+@pytest.mark.parametrize("command", ["check", "uninstall"])
+def test_commands_for_this_machine_refuse_another_host(command, tmp_path):
+    words = ["-H", "tcp://127.0.0.1:1", command, "--config", str(tmp_path / "none")]
+    assert "not on -H tcp://127.0.0.1:1" in str(CliRunner().invoke(shoal, words).exception)
