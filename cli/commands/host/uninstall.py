@@ -242,7 +242,9 @@ def delete(directory: Path, mounts: frozenset[Path], kept: Iterable[Path] = ()) 
 
     `mounts` are all mount points. Returns the paths that are left, without `kept`.
     """
-    directory, kept = directory.resolve(), {path.resolve() for path in kept}
+    directory = directory.resolve()
+    # A kept path may be a link to another disk.
+    kept = {one for path in kept for one in (path.resolve(), path.parent.resolve() / path.name)}
     protected = mounts | kept
     left: list[Path] = []
     if directory.exists():

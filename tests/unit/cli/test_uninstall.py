@@ -92,3 +92,10 @@ def test_uninstall_removes_only_sockets_without_a_listener(tmp_path):
 def test_commands_for_this_machine_refuse_another_host(command, tmp_path):
     words = ["-H", "tcp://127.0.0.1:1", command, "--config", str(tmp_path / "none")]
     assert "not on -H tcp://127.0.0.1:1" in str(CliRunner().invoke(shoal, words).exception)
+
+
+def test_a_link_to_kept_volumes_stays(state, tmp_path):
+    (state / "volumes").rename(tmp_path / "disk")
+    (state / "volumes").symlink_to(tmp_path / "disk")
+    assert delete(state, frozenset(), [state / "volumes"]) == []
+    assert (state / "volumes/a/_data/file").exists()
