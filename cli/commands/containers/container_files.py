@@ -64,6 +64,8 @@ def cp(client: Client, owners: bool, follow: bool, source: str, target: str) -> 
     With PATH/., copy only the contents of the directory PATH. With -, read or write a tar archive.
     With -a, files that you copy into a container belong to the container's user.
     """
+    if not source or not target:
+        raise click.UsageError("a path is empty; for the current directory, write .")
     from_container, to_container = place(source), place(target)
     if bool(from_container) == bool(to_container):
         raise click.UsageError(

@@ -677,3 +677,8 @@ def test_cp_does_not_replace_a_link_to_standard_output(tmp_path: Path) -> None:
     (link := tmp_path / "stdout").symlink_to("/proc/self/fd/1")
     run = CliRunner().invoke(shoal, ["-H", "unix:///none", "cp", "web:/f", str(link)])
     assert "write - as the target" in str(run.exception)
+
+
+@pytest.mark.parametrize("paths", [("", "c:/app"), ("c:/app", "")])
+def test_cp_refuses_an_empty_path(paths: tuple[str, str]) -> None:
+    assert "a path is empty" in invoke("cp", *paths).output
