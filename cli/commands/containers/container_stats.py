@@ -151,7 +151,7 @@ def _bytes(entries: list[dict[str, Any]], operation: str) -> int:
 @pass_client
 def df(client: Client, verbose: bool, output: str) -> None:
     """Show what uses disk space on this node."""
-    found = client.get("/system/df", verbose=verbose or None)
+    found = client.call("GET", "/system/df", query={"verbose": verbose or None}, patient=True)
     if output == "json":
         click.echo(json.dumps(found))
         return

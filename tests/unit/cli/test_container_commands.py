@@ -682,3 +682,8 @@ def test_cp_does_not_replace_a_link_to_standard_output(tmp_path: Path) -> None:
 @pytest.mark.parametrize("paths", [("", "c:/app"), ("c:/app", "")])
 def test_cp_refuses_an_empty_path(paths: tuple[str, str]) -> None:
     assert "a path is empty" in invoke("cp", *paths).output
+
+
+def test_system_df_waits_until_all_is_measured(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Client, "call", lambda *_, patient=False, **__: patient)
+    assert invoke("system", "df", "--format", "json").output == "true\n"
