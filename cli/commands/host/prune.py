@@ -82,10 +82,11 @@ def _with_all(kind: str, what: str, every: str, name: str, value: str) -> click.
     @_filter
     @pass_client
     def command(client: Client, everything: bool, force: bool, wanted: tuple[str, ...]) -> None:
-        _confirm(force, every if everything else what)
         filters = types.filters(wanted) or {}
         if everything:
             filters[name] = [value]
+        is_all = {value, "1" if value == "true" else "0"}.intersection(filters.get(name, ()))
+        _confirm(force, every if is_all else what)
         _tell([_prune(client, kind, filters or None)])
 
     return command

@@ -687,3 +687,8 @@ def test_cp_refuses_an_empty_path(paths: tuple[str, str]) -> None:
 def test_system_df_waits_until_all_is_measured(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Client, "call", lambda *_, patient=False, **__: patient)
     assert invoke("system", "df", "--format", "json").output == "true\n"
+
+
+@pytest.mark.parametrize(("kind", "wanted"), [("volume", "all=1"), ("image", "dangling=false")])
+def test_prune_asks_about_all_that_its_filter_removes(kind: str, wanted: str) -> None:
+    assert str(invoke(kind, "prune", "--filter", wanted).exception).endswith(f"unused {kind}s")
