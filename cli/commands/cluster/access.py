@@ -80,6 +80,7 @@ def add(
             client.delete(f"/shoal/access/{name}")
         raise
     stored, host = made["Access"], known[0] if known else made["Host"]
+    host = f"[{host.strip('[]')}]" if ":" in host else host
     click.echo(f"{name} may {_rights(stored)} until {stored['ExpiresAt'][:10]}. To use it:")
     click.echo(
         f"export DOCKER_HOST=tcp://{host}:{made['Port']} DOCKER_TLS_VERIFY=1 "

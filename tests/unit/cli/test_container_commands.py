@@ -692,3 +692,13 @@ def test_system_df_waits_until_all_is_measured(monkeypatch: pytest.MonkeyPatch) 
 @pytest.mark.parametrize(("kind", "wanted"), [("volume", "all=1"), ("image", "dangling=false")])
 def test_prune_asks_about_all_that_its_filter_removes(kind: str, wanted: str) -> None:
     assert str(invoke(kind, "prune", "--filter", wanted).exception).endswith(f"unused {kind}s")
+
+
+def test_access_add_prints_a_valid_ipv6_host(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    made = dict.fromkeys(("CA", "Certificate", "Key", "Warning"), "")
+    access = {"Role": "admin", "ExpiresAt": "2030-01-01"}
+    Daemon(monkeypatch, {"/shoal/access": {**made, "Access": access, "Port": 2376}})
+    flags = ("--role", "admin", "--manager-name", "::1", "--out", str(tmp_path))
+    assert "tcp://[::1]:2376" in invoke("access", "add", *flags, "ann").output
