@@ -5,6 +5,7 @@ change, so a move marks it by a new name, which also has its restart policy: tha
 or the database would start with the next boot.
 """
 
+import contextlib
 import os
 import re
 from collections import defaultdict
@@ -17,6 +18,7 @@ from cli.daemon.errors import ApiError, if_found
 from cli.migrate import specs
 from cli.migrate.state import Cluster, Json, Old, Part, Place, Record, Task, World, labels
 from common.compose import project, stack
+from common.docker.image_reference import parse
 from common.errors import Invalid
 from common.model.extension_labels import DEPENDS_ON, STACK
 
@@ -60,11 +62,12 @@ class _Files:
 class Projects:
     """Reads the containers each time, and the files of each project once."""
 
-    def __init__(self, docker: Client, node: str) -> None:
+    def __init__(self, docker: Client, shoal: Client, node: str) -> None:
         self._docker = docker
+        self._shoal = shoal
         self._node = node
         self._files: dict[str, _Files] = {}
-        self._images: dict[str, Json] = {}  # by id or name
+        self._images: dict[tuple[Client, str], Json] = {}  # by daemon, and id or name
 
     def added_to(self, world: World) -> World:
         """Return `world` with the projects, and a task for each container outside the swarm."""
@@ -127,18 +130,31 @@ class Projects:
                     if error.status != 404:
                         raise
 
-    def _image(self, name: str) -> Json:
-        if name not in self._images:
-            self._images[name] = if_found(lambda: self._docker.get(f"/images/{name}/json")) or {}
-        return self._images[name]
+    def _image(self, daemon: Client, name: str) -> Json:
+        if (daemon, name) not in self._images:
+            self._images[daemon, name] = if_found(lambda: daemon.get(f"/images/{name}/json")) or {}
+        return self._images[daemon, name]
+
+    def _pinned(self, container: Json) -> str:
+        """Return a name under which Shoal runs exactly the image of `container`."""
+        name: str = container["Config"]["Image"]
+        copy = self._image(self._shoal, container["Image"])
+        if not copy or "@" in name:
+            return name
+        # For a tag that came from a registry, a task would pull the newest version.
+        with contextlib.suppress(Invalid):  # the name is an id
+            for known in map(parse, copy.get("RepoDigests") or ()):
+                if known.repository == parse(name).repository:
+                    return f"{name}@{known.digest}"
+        return name if self._image(self._shoal, name).get("Id") == copy["Id"] else str(copy["Id"])
 
     def _variables(self, image: str) -> list[str]:
-        return (self._image(image).get("Config") or {}).get("Env") or []
+        return (self._image(self._docker, image).get("Config") or {}).get("Env") or []
 
     def _retagged(self, container: Json) -> Iterator[str]:
         """Yield a line if a move would change the version, which a database may not survive."""
         name, id = container["Config"]["Image"], container["Image"]
-        if self._image(name).get("Id", id) != id:
+        if self._image(self._docker, name).get("Id", id) != id:
             yield (
                 f"{name} is no longer the image that it runs: run `docker tag {id} {name}` and "
                 "`shoal migrate node`, or update it with `docker compose up -d --force-recreate`"
@@ -159,7 +175,7 @@ class Projects:
     def _old(self, name: str, given: Json, containers: list[Json], live: set[str]) -> Old:
         template, own = given["TaskTemplate"], {STACK: name}
         box = template["ContainerSpec"]
-        box = box | {"Image": containers[0]["Config"]["Image"], "Labels": labels(box) | own}
+        box = box | {"Image": self._pinned(containers[0]), "Labels": labels(box) | own}
         own = own | labels(given)
         waits = own.pop(DEPENDS_ON, "").split(",")  # nothing can wait for what is left out
         if waits := [w for w in waits if {w.split(":")[0], f"{name}_{w.split(':')[0]}"} & live]:

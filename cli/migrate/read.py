@@ -43,7 +43,7 @@ class Reader:
                 "one, or create a cluster: shoal swarm init"
             )
         self._here: str = shoal.get(f"/nodes/{node['NodeID']}")["Description"]["Hostname"]
-        self._projects = Projects(docker, self._here)
+        self._projects = Projects(docker, shoal, self._here)
         self._network_names: dict[str, str] = {}  # of both clusters, by id
 
     def world(self) -> World:

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from cli.daemon.client import Client
-from cli.migrate import compose, obstacles
+from cli.migrate import compose, obstacles, specs
 from cli.migrate.state import Cluster, Json, World
 from tests.unit.cli.migrate.clusters import Killed
 
@@ -26,6 +26,17 @@ volumes: {data: }
 ALWAYS = {"Name": "always", "MaximumRetryCount": 0}
 
 
+class Shoal(Client):
+    def __init__(self) -> None:
+        super().__init__("unix:///shoal")
+        self.images: dict[str, Json] = {
+            name: {"Id": "sha256:1"} for name in ("sha256:1", "blog-db")
+        }
+
+    def call(self, method: str, path: str, **_: Any) -> Any:
+        return self.images.get(path.removeprefix("/images/").removesuffix("/json"))
+
+
 class Docker(Client):
     """Has the container of the service db."""
 
@@ -36,6 +47,7 @@ class Docker(Client):
         own["project.config_files"] = "compose.yaml"
         own["oneoff"] = "False"
         self.changes_left = -1
+        self.shoal = Shoal()
         self.others: list[Json] = []
         self.db: Json = {
             "Id": "1",
@@ -77,7 +89,7 @@ class Docker(Client):
 
     def world(self) -> World:
         empty = Cluster({}, ())
-        return compose.Projects(self, "m1").added_to(World(empty, empty, {}, {}))
+        return compose.Projects(self, self.shoal, "m1").added_to(World(empty, empty, {}, {}))
 
 
 def test_a_service_gets_the_image_of_its_container_and_waits_for_nothing_that_is_left_out(
@@ -186,3 +198,17 @@ def test_a_read_only_mount_must_be_in_the_compose_file(tmp_path: Path) -> None:
         docker.db["Mounts"].append(mount)
     [problem] = obstacles.to_shoal(docker.world(), ["blog"])
     assert "has /srv/x at /certs, unlike its compose file" in problem
+
+
+@pytest.mark.parametrize("name", ["postgres", "docker.io/library/postgres:16"])
+def test_a_move_does_not_pull_a_newer_version_of_a_tag(tmp_path: Path, name: str) -> None:
+    docker, digest = Docker(tmp_path), f"sha256:{'a' * 64}"
+    docker.db["Config"]["Image"] = name
+    docker.shoal.images["sha256:1"]["RepoDigests"] = [f"x@sha256:{'b' * 64}", f"postgres@{digest}"]
+    assert specs.container(docker.world().old["blog_db"].spec)["Image"] == f"{name}@{digest}"
+
+
+def test_a_name_that_means_another_image_in_shoal_is_not_used(tmp_path: Path) -> None:
+    docker = Docker(tmp_path)
+    docker.shoal.images["blog-db"] = {"Id": "sha256:2"}
+    assert specs.container(docker.world().old["blog_db"].spec)["Image"] == "sha256:1"
