@@ -107,7 +107,7 @@ class Projects:
             elif service in files.services:
                 old = self._old(name, files.services[service], found, live)
                 lost = _mismatches(old.spec, found[0], self._variables(found[0]["Image"]))
-                olds[service] = replace(old, mismatches=(*lost, *self._retagged(found[0])))
+                olds[service] = replace(old, mismatches=(*lost, *self._other_image(found[0])))
                 if service in live:
                     mine += (f"{service}: {text}" for text in _changed_mounts(old.spec, found[0]))
             elif service in live and not files.problems:
@@ -151,7 +151,7 @@ class Projects:
     def _variables(self, image: str) -> list[str]:
         return (self._image(self._docker, image).get("Config") or {}).get("Env") or []
 
-    def _retagged(self, container: Json) -> Iterator[str]:
+    def _other_image(self, container: Json) -> Iterator[str]:
         """Yield a line if a move would change the version, which a database may not survive."""
         name, id = container["Config"]["Image"], container["Image"]
         if self._image(self._docker, name).get("Id", id) != id:
@@ -159,6 +159,8 @@ class Projects:
                 f"{name} is no longer the image that it runs: run `docker tag {id} {name}` and "
                 "`shoal migrate node`, or update it with `docker compose up -d --force-recreate`"
             )
+        elif not self._image(self._shoal, id):
+            yield f"image {name}, as it runs now, was not taken over: run `shoal migrate node`"
 
     def _task(self, service: str, slot: int, container: Json) -> Task:
         state = container["State"]

@@ -68,7 +68,7 @@ def test_a_compose_project_keeps_its_files_and_loses_no_request(both: Both, tmp_
     up("notes", "-v", "blog_notes:/notes")
     both.cli("exec", "blog-notes-1", "touch", "/notes/first")
     assert "blog_notes of m1 was not taken over" in both.migrate("plan", code=1)
-    assert "blog_notes of m1 was not taken over" in both.migrate("move", "blog", code=1)
+    assert "web:1, as it runs now, was not taken over" in both.migrate("move", "blog", code=1)
     both.cluster.each(lambda machine: both.migrate("node", on=machine))
 
     def in_shoal(*command: str) -> str:

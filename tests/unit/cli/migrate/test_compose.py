@@ -212,3 +212,10 @@ def test_a_name_that_means_another_image_in_shoal_is_not_used(tmp_path: Path) ->
     docker = Docker(tmp_path)
     docker.shoal.images["blog-db"] = {"Id": "sha256:2"}
     assert specs.container(docker.world().old["blog_db"].spec)["Image"] == "sha256:1"
+
+
+def test_a_move_needs_a_copy_of_the_image_that_runs(tmp_path: Path) -> None:
+    docker = Docker(tmp_path)
+    docker.shoal.images = {"blog-db": {"Id": "sha256:0"}}  # from before the last release
+    [problem] = obstacles.to_shoal(docker.world(), ["blog"])
+    assert "image blog-db, as it runs now, was not taken over" in problem
