@@ -77,9 +77,13 @@ def has_ended(world: World, old: Old) -> bool:
     if specs.is_job(old.spec):
         job = old.spec["Mode"].get("ReplicatedJob")
         return job is None or job.get("TotalCompletions", job.get("MaxConcurrent", 1)) != 0
+    return _is_over(world, old) or bool(old.containers)
+
+
+def _is_over(world: World, old: Old) -> bool:
+    tasks = world.docker.tasks_of(old.name)
     condition = (old.spec["TaskTemplate"].get("RestartPolicy") or {}).get("Condition", "any")
-    is_over = bool(tasks) and tasks[-1].state == "complete" and condition != "any"
-    return is_over or bool(old.containers)
+    return bool(tasks) and tasks[-1].state == "complete" and condition != "any"
 
 
 def is_exclusive(world: World, old: Old) -> bool:
@@ -204,7 +208,9 @@ def missing_parts(world: World, olds: Iterable[Old]) -> list[tuple[str, str]]:
 def backward(world: World, stacks: Sequence[str], done: Done) -> list[Step]:
     """Return the next steps back to Docker; none at the end. Call `obstacles.to_docker` first."""
     everything = members(world, stacks)
-    olds = [old for old in everything if not specs.is_job(old.spec)]
+    olds = [
+        old for old in everything if not specs.is_job(old.spec) and not _was_left_out(world, old)
+    ]
     exclusive = [old for old in olds if is_exclusive(world, old)]
     free = [old for old in olds if old not in exclusive]
     records = {old.name: old.record for old in olds if old.record is not None}
@@ -265,6 +271,14 @@ def backward(world: World, stacks: Sequence[str], done: Done) -> list[Step]:
     ):
         return steps
     return _clean_up(world, everything) or _unlink(world, olds, done)
+
+
+def _was_left_out(world: World, old: Old) -> bool:
+    """Whether a service that has done its work in Docker came to Shoal only by a deployment."""
+    new = world.new.get(old.name)
+    if new is None or record_in(new.spec) is not None or not has_ended(world, old):
+        return False
+    return specs.is_job(new.spec) or _is_over(world, old)
 
 
 def _clean_up(world: World, olds: list[Old]) -> list[Step]:

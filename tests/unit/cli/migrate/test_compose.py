@@ -3,14 +3,15 @@
 import contextlib
 import copy
 import itertools
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from cli.daemon.client import Client
-from cli.migrate import compose, obstacles, specs
-from cli.migrate.state import Cluster, Json, World
+from cli.migrate import compose, obstacles, specs, steps
+from cli.migrate.state import Cluster, Json, New, World
 from tests.unit.cli.migrate.clusters import Killed
 
 FILE = """
@@ -219,3 +220,16 @@ def test_a_move_needs_a_copy_of_the_image_that_runs(tmp_path: Path) -> None:
     docker.shoal.images = {"blog-db": {"Id": "sha256:0"}}  # from before the last release
     [problem] = obstacles.to_shoal(docker.world(), ["blog"])
     assert "image blog-db, as it runs now, was not taken over" in problem
+
+
+def test_back_does_not_run_or_wait_for_a_migration_that_has_ended(tmp_path: Path) -> None:
+    docker = Docker(tmp_path)
+    init: Json = copy.deepcopy(docker.db) | {"Id": "2", "Name": "/blog-init-1", "Mounts": []}
+    init["Config"]["Labels"]["com.docker.compose.service"] = "init"
+    init["State"]["Running"] = False
+    init["HostConfig"]["RestartPolicy"]["Name"] = "no"
+    docker.others.append(init)
+    deployed = compose._read("blog", init["Config"]["Labels"]).services["blog_init"]
+    deployed["Mode"] = {"ReplicatedJob": {}}  # as a deployment makes it, because db waits for it
+    world = replace(docker.world(), new={"blog_init": New("id", 1, deployed)})
+    assert steps.backward(world, ["blog"], ()) == [steps.Step(steps.Do.REMOVE, "blog_init")]
