@@ -202,7 +202,9 @@ def with_containers(world: World, service: str) -> list[Task]:
 def missing_parts(world: World, olds: Iterable[Old]) -> list[tuple[str, str]]:
     """Return kind and name of the networks, configs and secrets that Shoal lacks for `olds`."""
     used = {key for old in olds for key in specs.parts(old.spec)}
-    return sorted(used & (world.old_parts.keys() - world.new_parts.keys()))
+    missing = used & (world.old_parts.keys() - world.new_parts.keys())
+    # Networks that keep their subnets come first, or Shoal may choose these for the others.
+    return sorted(missing, key=lambda key: (not world.old_parts[key].spec.get("IPAM"), key))
 
 
 def backward(world: World, stacks: Sequence[str], done: Done) -> list[Step]:

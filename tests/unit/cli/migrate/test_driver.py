@@ -265,3 +265,17 @@ def test_the_plan_changes_nothing_and_says_what_is_away() -> None:
     assert found.errors == [
         "shop_db: volume data of m2 was not taken over: run `shoal migrate node` there"
     ]
+
+
+def test_a_network_keeps_its_subnet_before_shoal_chooses_one_for_another(run: Run) -> None:
+    def network(name: str, subnet: str) -> Json:
+        return {"Name": name, "IPAM": {"Config": [{"Subnet": subnet}]}}
+
+    app = copy.deepcopy(APP)
+    app["TaskTemplate"]["Networks"] = [{"Target": "docker-a"}, {"Target": "docker-b"}]
+    machines = Machines(1, app)
+    machines.shoal.add("networks", network("other", "10.0.1.0/24"))
+    machines.docker.add("networks", network("a", "10.0.1.0/24"), "a")
+    machines.docker.add("networks", network("b", "10.0.2.0/24"), "b")
+    run(machines, "move")
+    assert [n["Name"] for n in machines.shoal.objects["networks"].values()] == ["other", "b", "a"]
