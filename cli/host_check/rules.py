@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterator
+from ipaddress import ip_address, ip_network
 from typing import Literal, NamedTuple
 
 from cli.host_check import input_chains
@@ -217,6 +218,16 @@ def ufw_allow(port: Port) -> str:
 def firewalld_allow(port: Port) -> str:
     rule = f"rule family=ipv4 source address=NODE port port={port.number} protocol={port.protocol}"
     return f"firewall-cmd --permanent --add-rich-rule='{rule} accept'"
+
+
+def ufw_admits(rules: str, port: Port, source: str, interface: str) -> bool:
+    """Whether a rule opens `port` for the address `source` at `interface`; "" is any interface."""
+    for _, _, rest in _ufw_rules(rules, port):
+        _, _, sources, *_, direction = rest.split()
+        is_there = not interface or direction in ("in", f"in_{interface}")
+        if is_there and ip_address(source) in ip_network(sources, strict=False):
+            return True
+    return False
 
 
 def _ufw_rule_for_all(rules: str, port: Port) -> str:

@@ -262,6 +262,9 @@ class Adding:
         for machine, found in zip(machines, results, strict=True):
             name = machine.login.name
             programs, peers = set(map(prepare.closes, found)), sorted(everybody - {machine.address})
+            links = {address: link for link, address in machine.survey.interfaces}
+            if prepare.ufw_keeps_out(machine.login, links.get(machine.address, ""), peers, port):
+                programs.add("ufw")
             if self._open(machine.login, "keeps other nodes out", programs, peers, port):
                 found = prepare.check(machine.login)
             for finding in found:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Sequence
 from cli.daemon.errors import CliError
 from cli.host_check import input_chains
 from cli.host_check.facts import Port
-from cli.host_check.rules import Finding, firewalld_allow, ufw_allow
+from cli.host_check.rules import Finding, firewalld_allow, ufw_admits, ufw_allow
 from cli.machines import survey
 from cli.machines.login import Login
 
@@ -118,6 +118,17 @@ def closes(finding: Finding) -> str:
 def firewalls(login: Login) -> list[str]:
     """Return which of "ufw" and "firewalld" are active on the machine. Raises CliError."""
     return login.run(_FIREWALLS).split()
+
+
+def ufw_keeps_out(login: Login, interface: str, peers: Sequence[str], data_port: int) -> bool:
+    """Whether ufw refuses one of `peers`. Raises CliError.
+
+    `shoal check` does not know them, so it is content with a rule for the user's own computer.
+    """
+    if "ufw" not in firewalls(login):
+        return False
+    rules, ports = login.run("cat /etc/ufw/user.rules || true"), _ports(data_port)[:2]
+    return not all(ufw_admits(rules, port, peer, interface) for port in ports for peer in peers)
 
 
 def firewall_rules(programs: Collection[str], peers: Sequence[str], data_port: int) -> list[str]:

@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from cli.daemon.errors import ApiError, CliError
 from cli.machines import addresses, cluster, package_file, prepare
-from cli.machines.adding import first_managers
+from cli.machines.adding import Adding, Machine, Wishes, first_managers
 from cli.machines.refusals import cluster_refusals, name_refusals, program_refusals, refusals
 from cli.machines.survey import Survey
 from cli.main import shoal
@@ -236,3 +236,26 @@ def test_a_join_without_an_answer_is_tried_three_times():
     assert cluster.enter(_SlowDaemon(late=2), "/swarm/join", {}) == "n1"
     with pytest.raises(CliError, match="is it reachable"):
         cluster.enter(_SlowDaemon(late=3), "/swarm/join", {})
+
+
+@pytest.mark.parametrize(
+    ("rule", "questions"),
+    [("192.0.2.9 in", 2), ("0.0.0.0/0 in_wg0", 2), ("10.0.0.0/24 in", 0), ("0.0.0.0/0 in_eth0", 0)],
+)
+def test_a_rule_of_ufw_counts_only_if_it_admits_the_nodes(rule: str, questions: int) -> None:
+    answers = {
+        "shoal check": '{"level": "ok", "subject": "firewall", "text": ""}',
+        "ufw.conf": "ufw",
+        "user.rules": f"### tuple ### allow any any 0.0.0.0/0 any {rule}\n",
+    }
+
+    def run(script: str, *_: str) -> str:
+        return next((text for word, text in answers.items() if word in script), "")
+
+    login: Any = SimpleNamespace(name="a", daemon=None, run=run)
+    asked: Any = []
+    wishes = Wishes(True, False, (), ())
+    adding = Adding(logins=[login], wishes=wishes, client=login, say=len, confirm=asked.append)
+    adding._machines = [Machine(login, machine(a), a, a, True) for a in ("10.0.0.1", "10.0.0.2")]
+    adding._check(adding._machines)
+    assert ["ufw allow from 10.0.0." in text for text in asked] == [True] * questions
