@@ -358,6 +358,7 @@ def gpus(text: str) -> dict[str, Any]:
     Raises click.BadParameter for any other text.
     """
     found: dict[str, Any] = {"Capabilities": [["gpu"]]}
+    text = text.strip('"')  # docker needs these quotes around a list of devices
     if text.startswith("device="):
         return found | {"DeviceIDs": text.removeprefix("device=").split(",")}
     if text != "all" and not is_number(text):

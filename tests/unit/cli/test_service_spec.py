@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from cli.commands.services.service_change import create, update
 from cli.flags.service.options import GROUPS
 from cli.flags.service.spec import created, updated
+from cli.flags.types import gpus
 from cli.output import command as context
 
 
@@ -249,3 +250,7 @@ def test_a_health_option_enables_a_disabled_check() -> None:
     assert container["Healthcheck"] == {"Test": ["NONE"]}
     updated(spec, {"health_retries": 5}, {})
     assert container["Healthcheck"] == {"Retries": 5}
+
+
+def test_a_list_of_gpus_may_be_quoted_as_for_docker() -> None:
+    assert gpus('"device=0,2"')["DeviceIDs"] == ["0", "2"]
