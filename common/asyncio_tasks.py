@@ -152,12 +152,6 @@ async def run_as_task(coroutine: Coroutine[Any, Any, T]) -> T:
         if task.cancelled():
             raise TimeoutError("a timeout that Python reported as a cancellation")
         return task.result()
-    except asyncio.CancelledError:
-        # Pass on further cancellations, too: the caller must not clean up beside the task's thread.
-        while not task.done():
-            with contextlib.suppress(asyncio.CancelledError):
-                await cancel_and_wait(task)
-        raise
     finally:
         await cancel_and_wait(task)
 

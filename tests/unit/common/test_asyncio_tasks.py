@@ -186,18 +186,3 @@ async def test_a_cancelled_caller_ends_both_sides_of_its_race() -> None:
     await cancel_and_wait(calling)
     assert calling.cancelled()
     assert asyncio.all_tasks() == before
-
-
-@pytest.mark.real_time
-async def test_a_caller_that_is_cancelled_twice_still_waits_for_the_thread_of_its_task() -> None:
-    free = threading.Event()
-    caller = asyncio.get_running_loop().create_task(run_as_task(run_in_thread_shielded(free.wait)))
-    try:
-        for _ in range(3):
-            for _ in range(5):
-                await asyncio.sleep(0)
-            assert caller.cancel()
-    finally:
-        free.set()
-    await asyncio.wait([caller])
-    assert caller.cancelled()
