@@ -337,7 +337,8 @@ def time_ns(request: web.Request, name: str) -> int:
     if not re.fullmatch(r"[0-9]{1,11}(\.[0-9]{1,9})?", value):
         raise Invalid(f"{name} = {value[:80]!r} is not a time in seconds since 1970")
     seconds, _, fraction = value.partition(".")
-    return int(seconds) * 1_000_000_000 + int(fraction.ljust(9, "0"))
+    # Messages to other nodes have integers of 64 bits, which last until the year 2262.
+    return min(int(seconds) * 1_000_000_000 + int(fraction.ljust(9, "0")), 2**63 - 1)
 
 
 def moment(text: str, now: dt.datetime) -> dt.datetime:

@@ -10,6 +10,7 @@ from common.errors import Invalid, NotSupported
 from common.model.container import ContainerCreate
 from common.model.node import NodeSpec
 from common.model.service import ServiceSpec
+from common.protocol import dispatcher
 from node.api.cluster.nodes import NodeUpdate
 from node.api.images import build, platforms
 from node.api.server import params
@@ -245,3 +246,10 @@ def test_the_registry_logins_of_docker_py_are_read(login: bytes) -> None:
     for found in (params.registry_auth(sent), build._credentials(sent)["Lan"]):
         assert found is not None
         assert (found.username, found.password) == ("a", "b")
+
+
+def test_a_time_in_the_far_future_can_be_sent_to_nodes():
+    """A log request that cannot be encoded would end the node's session."""
+    until_ns = params.time_ns(request("until=99999999999"), "until")
+    asked = dispatcher.LogRequest(request_id="r", task_ids=(), until_ns=until_ns)
+    assert dispatcher.decode_to_agent(dispatcher.encode(asked)).until_ns > 9 * 10**18
