@@ -155,7 +155,8 @@ class FakeEngine:
                 self.change(task.id, state="exited", exit_code=143, pid=0)
 
     async def remove(self, task_id: str) -> None:
-        await self._work()
+        if task_id in self._containers:
+            await self._work()
         self._containers.pop(task_id, None)
         self.mounted.pop(task_id, None)
         self.signalled.discard(task_id)

@@ -123,8 +123,8 @@ class Executor(Protocol):
     async def remove(self, task_id: str) -> None:
         """Remove the container, its log and its anonymous volumes. Kill it first if it runs.
 
-        A container with corrupt files is kept for the user, but no longer belongs to the task. Does
-        nothing if there is no container.
+        A container with corrupt files is kept for the user, but no longer belongs to the task. The
+        task's API socket is closed even if there is no container.
         """
         ...
 

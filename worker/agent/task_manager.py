@@ -304,11 +304,14 @@ class TaskManager:
     async def _remove_container(self) -> None:
         """Stop and remove the task's container. Retry until that succeeds."""
         backoff = retries()
-        while (seen := self._executor.observe(self.task.id)) is not None:
+        while True:
+            seen = self._executor.observe(self.task.id)
             try:
-                if seen.live:
+                if seen is not None and seen.live:
                     await self._executor.stop(self.task)
-                await self._executor.remove(self.task.id)
+                await self._executor.remove(self.task.id)  # without a container, a socket may exist
+                if self._executor.observe(self.task.id) is None:
+                    return
             except Exception as error:  # noqa: BLE001 - keep trying
                 log.warning("task %s: cannot remove its container: %s", self.task.id, error)
                 await asyncio.sleep(backoff.next_s())

@@ -193,3 +193,19 @@ async def test_a_completed_job_is_not_repeated_if_a_power_cut_took_its_last_stat
         await asyncio.sleep(1)
         manager.remove()
     assert (engine.started, manager.status.state) == ([], TaskState.COMPLETE)
+
+
+async def test_the_api_socket_of_a_task_without_a_container_is_closed() -> None:
+    sockets = set[str]()
+
+    class Engine(FailingEngine):
+        async def create(self, task: Task) -> None:
+            sockets.add(task.id)
+            raise OSError(errno.ENOENT, os.strerror(errno.ENOENT), "/srv/data")
+
+        async def remove(self, task_id: str) -> None:
+            sockets.remove(task_id)
+
+    async with run_task(Engine(), [], until=TaskState.REJECTED):
+        assert sockets
+    assert not sockets
