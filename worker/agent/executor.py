@@ -372,7 +372,11 @@ class EngineExecutor:
         container = self._find(task_id)
         if container is None or container.state != "running":
             return None
-        return task_usage(task_id, await self._engine.statistics.stats(container.id))
+        try:
+            sample = await self._engine.statistics.stats(container.id)
+        except OSError:  # ENODEV if the container ends meanwhile, which must not end the session
+            return None
+        return task_usage(task_id, sample) if sample["memory_stats"] else None
 
     async def exec(self, request: ExecRequest) -> Process:
         if not request.command:
