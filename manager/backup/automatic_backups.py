@@ -15,7 +15,7 @@ from common.backup.backup_file import BackupReader
 from common.backup.backup_key import parse_backup_key
 from common.clock import Clock
 from common.disk import files
-from common.errors import ShoalError
+from common.errors import ShoalError, describe
 from common.model.cluster import Cluster
 from manager.backup.key import current_key
 from manager.backup.live import live_backup
@@ -46,6 +46,7 @@ class AutomaticBackups:
         self._key = ""  # key with which the newest backup is encrypted
         self._tried_key = ""  # key of the last attempt to create a backup
         self.checked_at: dt.datetime | None = None
+        self.warnings: tuple[str, ...] = ()  # for `shoal why`, if the last attempt has failed
 
     async def run(self) -> None:
         """Create a backup whenever one is due, until cancelled."""
@@ -63,6 +64,7 @@ class AutomaticBackups:
         interval = interval_of(view)
         if interval is None:
             self.checked_at = None  # or the metric of its age would grow until it causes an alert
+            self.warnings = ()
             return LOOK_S
         key = next((cluster.backup_key for cluster in view.find(Cluster)), "")
         if self.checked_at is None:
@@ -96,8 +98,12 @@ class AutomaticBackups:
         except (ShoalError, OSError) as error:
             self._failed_at = now
             log.error("cannot write a backup to %s: %s", self._directory, error)
+            self.warnings = (
+                f"this manager cannot write the cluster's backup to {self._directory}: "
+                f"{describe(error)}",
+            )
         else:
-            self._failed_at, self.checked_at = None, now
+            self._failed_at, self.checked_at, self.warnings = None, now, ()
 
     async def _create(self, now: dt.datetime) -> None:
         manager = self._manager

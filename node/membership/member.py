@@ -191,7 +191,8 @@ class ClusterMembership:
     @property
     def warnings(self) -> tuple[str, ...]:
         paused = [self.paused.warning] if self.paused else []
-        return (*self.follower.warnings, *self.trust.warnings, *self.raft.warnings, *paused)
+        copies = self.copies.warnings if self.copies else ()
+        return *self.follower.warnings, *self.trust.warnings, *self.raft.warnings, *paused, *copies
 
     def _leader(self) -> str:
         return self._agent.leader if self._agent else ""

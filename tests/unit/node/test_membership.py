@@ -315,3 +315,10 @@ async def test_a_first_manager_saves_its_identity_only_when_its_cluster_exists(
         monkeypatch.setattr(machine.swarm.deps.files, "save_state", save)
         await machine.init()
         assert saved == {(True, ("mac",))}
+
+
+async def test_a_manager_warns_while_its_backups_fail(deps: MembershipDeps) -> None:
+    member = ClusterMembership(deps, STATE, CREDENTIALS)
+    member.copies = Mock(warnings=("no backup",))
+    await member.close()
+    assert "no backup" in member.warnings

@@ -251,3 +251,23 @@ async def test_backups_that_were_turned_off_report_no_age(tmp_path: Path) -> Non
     await world.store.update(lambda tx: tx.put(off))
     await world.copies.create_if_due()
     assert world.copies.checked_at is None
+
+
+@pytest.mark.parametrize("interval", ["24h", "0"])
+async def test_a_failed_backup_is_a_warning_until_one_works_or_none_is_wanted(
+    tmp_path: Path, interval: str
+) -> None:
+    world = await World.make(tmp_path)
+    await world.new_key()
+    world.directory.touch()
+    await world.copies.create_if_due()
+    (warning,) = world.copies.warnings
+    assert f"cannot write the cluster's backup to {world.directory}" in warning
+
+    world.directory.unlink()
+    world.clock.time += RETRY
+    (cluster,) = world.store.view().find(Cluster)
+    spec = replace(cluster.spec, labels={"shoal.backup": interval})
+    await world.store.update(lambda tx: tx.put(replace(cluster, spec=spec)))
+    await world.copies.create_if_due()
+    assert not world.copies.warnings
