@@ -63,11 +63,13 @@ async def cluster_metrics(manager: Manager) -> AsyncIterator[Metric]:
         "histogram",
         [({}, timeline.start_delay)],
     )
+    # Begin at 0, because Prometheus does not count the first value of a series as an increase.
+    failures = {one.spec.name: 0 for one in view.all(Service)} | dict(timeline.failures)
     yield Metric(
         "shoal_task_failures_total",
         "Tasks that failed or were rejected by their node since this manager started.",
         "counter",
-        [({"service": name}, count) for name, count in sorted(timeline.failures.items())],
+        [({"service": name}, count) for name, count in sorted(failures.items())],
     )
     if status.is_leader:
         for metric in _dispatcher(manager):

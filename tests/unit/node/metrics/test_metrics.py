@@ -151,3 +151,10 @@ async def test_a_container_that_ended_for_lack_of_memory_reports_the_kill(daemon
     assert name not in values(await Collector(daemon).text())
     state.oom_killed = True
     assert values(await Collector(daemon).text())[name] == 1
+
+
+async def test_the_failures_of_a_service_begin_at_zero(daemon):
+    """Prometheus does not count the first value of a series as an increase."""
+    await daemon.manager.store.update(lambda tx: tx.put(build.service("web")))
+    found = values(await Collector(daemon).text())
+    assert found['shoal_task_failures_total{service="web"}'] == 0
