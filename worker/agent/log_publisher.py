@@ -112,4 +112,4 @@ class LogSender:
 
 
 def _size(line: LogLine) -> int:
-    return len(line.data) + 64  # an empty line also takes memory
+    return len(line.data) + len(line.details) + 64  # an empty line also takes memory

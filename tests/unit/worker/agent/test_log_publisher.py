@@ -7,7 +7,8 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from common.protocol.dispatcher import LogChunk, LogEnd, LogLine, LogRequest
+from common.protocol.dispatcher import LogChunk, LogCredit, LogEnd, LogLine, LogRequest, encode
+from common.wire.rpc import MESSAGE_LIMIT
 from worker.agent.log_publisher import LogSender
 
 
@@ -74,3 +75,20 @@ async def test_a_slow_client_of_empty_lines_does_not_fill_the_memory() -> None:
         async with asyncio.timeout(60):
             await LogSender(request, Endless(), None, send).run()
     assert read < 10_000
+
+
+async def test_long_details_do_not_make_a_message_too_large_for_the_session() -> None:
+    sizes: list[int] = []
+
+    class Detailed(Executor):
+        async def logs(self, task_id: str, request: LogRequest) -> AsyncIterator[LogLine]:
+            for _ in range(1000):
+                yield LogLine(task_id=task_id, stream=1, time_ns=1, data=b"\n", details="a" * 40000)
+
+    async def send(message: LogChunk | LogEnd) -> None:
+        sizes.append(len(encode(message)))
+        sender.take(LogCredit(request_id="r"))
+
+    sender = LogSender(LogRequest(request_id="r", task_ids=("t1",)), Detailed(), None, send)
+    await sender.run()
+    assert max(sizes) < MESSAGE_LIMIT
