@@ -168,6 +168,10 @@ def _put(
     if update.is_paused(service):  # only the replicas have changed
         service = tx.put(replace(service, update_status=None))
     if is_rollback:
+        revision = service.revision
+        if old is not None and revision is not None and revision != old.revision:
+            # By this cause, `service refresh` knows that it must not bring the image back.
+            service = tx.put(replace(service, revision=replace(revision, cause="rollback")))
         return skip_run(tx, service)
     is_unchanged = old is not None and old.spec == service.spec
     return repeat_run(tx, service, now) if step.is_one_time and is_unchanged else service

@@ -567,3 +567,15 @@ async def test_a_rollback_of_a_renamed_service_keeps_its_login(cluster):
     await cluster.deploy(replace(renamed, credentials={"s_app": login}))
     assert (await cluster.roll_back()).state == "succeeded"
     assert [one.auth for one in cluster.api.services.get("s_web").credentials] == [login]
+
+
+async def test_the_history_of_a_service_names_the_rollback_of_its_stack(cluster):
+    """By this cause, `service refresh` knows that it must not bring the image back."""
+    for version in (1, 2):
+        await cluster.deploy(stack(version))
+    assert (await cluster.roll_back()).state == "succeeded"
+    web, db = (
+        [revision.cause for revision, _ in cluster.api.services.history(name)]
+        for name in ("s_web", "s_db")
+    )
+    assert (web, db) == (["rollback", "update", "create"], ["create"])
