@@ -326,6 +326,8 @@ def remove(client: Client, force: bool, images: tuple[str, ...]) -> None:
 
 
 def _split(reference: str, default: str = "latest") -> tuple[str, str]:
+    if reference.endswith((":", "@")):  # probably an unset variable
+        raise CliError(f"invalid reference format: {reference!r} lacks its tag or digest; add it")
     if "@" in reference:
         name, _, digest = reference.partition("@")
         return name, digest
