@@ -143,7 +143,13 @@ class Client:
         Raises the errors of `get`.
         """
         response = self.open(
-            method, path, query=query, body=body, content_type=content_type, headers=headers
+            method,
+            path,
+            query=query,
+            body=body,
+            content_type=content_type,
+            headers=headers,
+            patient=bool(body),  # the daemon may unpack all of it before its first report
         )
         response.remove_time_limit()
         for line in response:

@@ -2,9 +2,25 @@
 
 import pytest
 
+from cli.daemon.client import Client
+from cli.daemon.errors import CliError
 from tests.unit.cli.test_container_commands import invoke
 
 
 @pytest.mark.parametrize("words", ["pull web:", "pull web@", "push web:", "tag new web:"])
 def test_an_empty_tag_means_neither_latest_nor_all_tags(words: str) -> None:
     assert "invalid reference format" in str(invoke(*words.split()).exception)
+
+
+@pytest.mark.parametrize("words", ["load -q", "import -"])
+def test_unpacking_an_image_has_no_time_limit(words: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    limits = []
+
+    def connection(_: Client, timeout_s: float | None) -> None:
+        limits.append(timeout_s)
+        raise CliError("no daemon")
+
+    monkeypatch.setattr(Client, "check_shoal", lambda _: None)
+    monkeypatch.setattr(Client, "connection", connection)
+    invoke("image", *words.split(), typed="archive")
+    assert limits == [None]
