@@ -17,6 +17,7 @@ from cli.daemon.errors import ApiError, CliError, HttpError
 from cli.flags.resolve_image import short_image
 from cli.flags.types import DURATION
 from cli.output import format as fmt
+from cli.output.progress.drain import GONE
 from cli.output.screen import Screen, screen
 from cli.output.views.tasks import slot
 
@@ -80,10 +81,16 @@ def top(
 
 def read_state(client: Client) -> ClusterState:
     """Return the present state of the cluster. Raises CliError, OSError and HttpError."""
+    # The desired state of a job's task is complete, both while it runs and afterwards.
+    tasks = client.get("/tasks", filters={"desired-state": ["running", "ready", "complete"]})
     return ClusterState(
         nodes=client.get("/nodes"),
         services=client.get("/services", status=True),
-        tasks=client.get("/tasks", filters={"desired-state": ["running", "ready"]}),
+        tasks=[
+            task
+            for task in tasks
+            if task["DesiredState"] != "complete" or task["Status"]["State"] not in GONE
+        ],
         usage=client.get("/shoal/usage"),
     )
 

@@ -121,7 +121,8 @@ def _json(task: Task) -> dict[str, Any]:
 
 
 def _runs(task: Task) -> bool:
-    return task.status.state is TaskState.RUNNING and task.desired_state is TaskState.RUNNING
+    wanted = (TaskState.RUNNING, TaskState.COMPLETE)  # the latter for the tasks of jobs
+    return task.status.state is TaskState.RUNNING and task.desired_state in wanted
 
 
 def _network(network: Network) -> dict[str, Any]:

@@ -117,3 +117,15 @@ def test_top_survives_a_broken_connection(monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setattr(top, "read_state", read)
     top._watch(None, Terminal(), 0)  # type: ignore[arg-type]
     assert footers[1] == "connection closed"
+
+
+def test_top_shows_the_tasks_of_jobs_until_they_end() -> None:
+    states = enumerate(("running", "pending", "complete", "failed"))
+    jobs = [task(slot, state) | {"DesiredState": "complete"} for slot, state in states]
+
+    class Daemon:
+        def get(self, path: str, **query: Any) -> Any:
+            has_jobs = path == "/tasks" and "complete" in query["filters"]["desired-state"]
+            return jobs if has_jobs else []
+
+    assert top.read_state(Daemon()).tasks == jobs[:2]
