@@ -375,14 +375,21 @@ def logs(
 
     SERVICE is the name in the compose file (default: all services).
     """
-    there = [item["Spec"]["Name"] for item in _services(client, name)]
+    specs = [item["Spec"] for item in _services(client, name)]
+    there = [spec["Name"] for spec in specs]
+    # Some have no log to read, such as the jobs of `stack run`.
+    logged = [
+        spec["Name"]
+        for spec in specs
+        if (spec["TaskTemplate"].get("LogDriver") or {}).get("Name") != "none"
+    ]
     wanted = [each if each in there else f"{name}_{each}" for each in services]
     for service, full in zip(services, wanted, strict=True):
         if full not in there:
             known = ", ".join(each.removeprefix(f"{name}_") for each in there)
             raise CliError(f"stack {name} has no service {service}; it has {known}")
     names = Names(client, no_task_ids=True, stack=name)
-    show_logs(client, tuple(wanted or there), LogQuery(**choices), None if raw else names)
+    show_logs(client, tuple(wanted or logged or there), LogQuery(**choices), None if raw else names)
 
 
 @stack.command("rm")

@@ -189,3 +189,14 @@ def test_stack_config_does_not_name_another_stack(
     text = top + "\nservices: {a: {image: b}}"
     said = invoke(Cluster([]), monkeypatch, "config", "-f", "-", text=text)
     assert said.stdout == printed + "services:\n  a:\n    image: b\n"
+
+
+def test_logs_leave_out_services_without_a_log(monkeypatch: pytest.MonkeyPatch) -> None:
+    silent, shown = service("run", 1), []
+    silent[0]["Spec"]["TaskTemplate"]["LogDriver"] = {"Name": "none"}
+    monkeypatch.setattr(
+        "cli.commands.stacks.stack.show_logs", lambda *given: shown.append(given[1])
+    )
+    for named in ((), ("run",)):
+        invoke(Cluster([service("web", 1), silent]), monkeypatch, "logs", "s", *named)
+    assert shown == [("s_web",), ("s_run",)]
