@@ -453,6 +453,8 @@ def _read(
     # Imported here, because only these commands need YAML.
     from common.compose import project, stack
 
+    if name == "":  # probably an unset variable, which must not choose the stack in the file
+        raise click.UsageError("STACK is empty; give a name, or leave it out")
     request = project.Request(
         directory=_working_directory(),
         files=tuple(map(Path, files)),

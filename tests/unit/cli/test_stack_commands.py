@@ -200,3 +200,10 @@ def test_logs_leave_out_services_without_a_log(monkeypatch: pytest.MonkeyPatch) 
     for named in ((), ("run",)):
         invoke(Cluster([service("web", 1), silent]), monkeypatch, "logs", "s", *named)
     assert shown == [("s_web",), ("s_run",)]
+
+
+def test_an_empty_name_does_not_mean_the_stack_in_the_file(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, text = Cluster([]), "name: s\nservices: {web: {image: web}}"
+    said = invoke(cluster, monkeypatch, "deploy", "-d", "-f", "-", "", text=text)
+    assert "STACK is empty" in said.stderr
+    assert not cluster.sent
