@@ -193,9 +193,10 @@ def scale(
 
 def _with_image(flags: dict[str, Any], *, required: bool) -> dict[str, Any]:
     """Return `flags` with the image and its arguments, which the user can give in several ways."""
-    image = flags.pop("image_flag", None) or flags.get("image")
+    option = flags.pop("image_flag", None)
+    image = option or flags.get("image")
     arguments = list(flags.pop("command", ()))
-    if "image" in flags and image != flags["image"]:
+    if option and "image" in flags:
         arguments.insert(0, flags["image"])
     if required and not image:
         raise click.UsageError("name the image: shoal service create [OPTIONS] IMAGE [COMMAND]...")

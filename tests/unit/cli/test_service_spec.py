@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cli.commands.services.service_change import create, update
+from cli.daemon.client import Client
 from cli.flags.service.options import GROUPS
 from cli.flags.service.spec import created, updated
 from cli.flags.types import gpus
@@ -254,3 +255,11 @@ def test_a_health_option_enables_a_disabled_check() -> None:
 
 def test_a_list_of_gpus_may_be_quoted_as_for_docker() -> None:
     assert gpus('"device=0,2"')["DeviceIDs"] == ["0", "2"]
+
+
+def test_a_command_may_have_the_name_of_its_image(monkeypatch: pytest.MonkeyPatch) -> None:
+    sent = []
+    monkeypatch.setattr(Client, "post", lambda *words, **_: sent.append(words[2]) or {"ID": "s"})
+    words = ["-d", "--no-resolve-image", "--image", "node", "node", "app.js"]
+    create.main(words, obj=Client("unix:///none"), standalone_mode=False)
+    assert sent[0]["TaskTemplate"]["ContainerSpec"]["Args"] == ["node", "app.js"]
