@@ -115,6 +115,8 @@ def follow(client: Client, stack: str, started: Started, how: Waiting) -> None:
             if started["Deployment"]["State"] != "running":
                 # The cluster tried the routes when that deployment ended, maybe long ago.
                 check_routes(client, stack, how.timeout / fmt.SECOND_NS or WAIT_S)
+        elif deployment["State"] not in ("running", "succeeded"):  # the request was repeated
+            raise output.failure(client, stack, deployment)
         if not how.is_quiet:
             _show_end(client, stack, deployment, parts, verbose=how.verbose)
         elif not how.detach:

@@ -30,7 +30,7 @@ def deploy(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("cli.output.progress.deployment.POLL_S", 0)
 
-    def run(*answers, earlier="succeeded"):
+    def run(*answers, earlier="succeeded", flags=()):
         left, posted = list(answers), []
 
         def call(_, method, path, body=None, **__):
@@ -45,7 +45,7 @@ def deploy(tmp_path, monkeypatch):
 
         monkeypatch.setattr(Client, "call", call)
         words = ["-H", "unix:///none", "stack", "deploy", "--resolve-image", "never"]
-        return CliRunner().invoke(shoal, words), posted
+        return CliRunner().invoke(shoal, [*words, *flags]), posted
 
     return run
 
@@ -104,3 +104,8 @@ def test_a_line_that_goes_is_erased_and_earlier_output_stays(capsys, monkeypatch
     assert capsys.readouterr().out.endswith("web: starts\n\033[J")
     display.show({"web": Progress("converged")})
     assert capsys.readouterr().out.startswith("\033[1A")
+
+
+def test_a_detached_deployment_that_has_failed_already_is_an_error(deploy):
+    said, _ = deploy(OSError(), deployment("failed", Error="exit (3)"), flags=["--detach"])
+    assert "deployment 4 of s failed: exit (3)" in str(said.exception)
