@@ -1,6 +1,10 @@
 """Waits for file descriptors for which asyncio has no transport."""
 
 import asyncio
+from collections.abc import Callable
+
+# (descriptor, whether it is to be written) -> the function that ends the wait for it
+_waits: dict[tuple[int, bool], Callable[[], None]] = {}
 
 
 async def ready(fd: int, write: bool = False) -> None:
@@ -19,10 +23,28 @@ async def any_ready(fds: tuple[int, ...], write: bool = False) -> None:
     add, remove = (
         (loop.add_writer, loop.remove_writer) if write else (loop.add_reader, loop.remove_reader)
     )
-    for fd in fds:
-        add(fd, wake)
+
+    def end() -> None:
+        wake()
+        for fd in fds:
+            if _waits.get((fd, write)) is end:  # after `release`, the number may be used again
+                del _waits[fd, write]
+                remove(fd)
+
     try:
+        for fd in fds:
+            add(fd, wake)
+            _waits[fd, write] = end
         await future
     finally:
-        for fd in fds:
-            remove(fd)
+        end()
+
+
+def release(fd: int) -> None:
+    """End all waits for `fd`. Call it before closing a descriptor for which a task may wait.
+
+    libuv aborts the process if it is to watch a closed descriptor.
+    """
+    for write in (False, True):
+        if end := _waits.get((fd, write)):
+            end()

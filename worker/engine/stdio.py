@@ -9,7 +9,7 @@ import struct
 import termios
 from collections.abc import Awaitable, Callable
 
-from common.fd_ready import any_ready, ready
+from common.fd_ready import any_ready, ready, release
 
 _READ = 1 << 16
 _PACKET = _READ + 1
@@ -112,6 +112,7 @@ class Pipes:
 
     def _close_stdin(self) -> None:
         if self._stdin >= 0 and self._stdin not in self._outputs:
+            release(self._stdin)
             os.close(self._stdin)
         self._stdin = -1
 
@@ -122,6 +123,7 @@ class Pipes:
                 fcntl.ioctl(fd, termios.TIOCSWINSZ, size)
 
     def _close(self, fd: int) -> None:
+        release(fd)
         if self._is_disconnected:
             asyncio.get_running_loop().remove_reader(fd)
         del self._outputs[fd]
@@ -240,6 +242,7 @@ class Attachment:
                 return
 
     async def close(self) -> None:
+        release(self._connection.fileno())
         self._connection.close()
 
 

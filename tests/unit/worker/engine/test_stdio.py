@@ -6,6 +6,7 @@ import pty
 import signal
 import socket
 import subprocess
+import tty
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -120,3 +121,35 @@ async def test_a_process_that_closes_its_stdio_gets_no_hangup() -> None:
     pipes.ended()
     assert not os.fstat(terminal).st_nlink
     os.close(terminal)
+
+
+@pytest.mark.real_time(loop=asyncio.new_event_loop)  # uvloop does not tell what it watches
+@pytest.mark.parametrize("has_terminal", [True, False])
+async def test_no_descriptor_is_closed_while_the_loop_watches_it(has_terminal: bool) -> None:
+    """Otherwise, libuv aborts the daemon, or the next descriptor of that number gets no events."""
+    if has_terminal:
+        output, slave = pty.openpty()
+        tty.setraw(slave)
+        stdin, theirs = output, [slave]
+    else:
+        output, *theirs, stdin = *os.pipe(), *os.pipe()
+    pipes, loop = Pipes({output: 1}, stdin), asyncio.get_running_loop()
+    waiting = asyncio.gather(pipes.read(), pipes.write(bytes(1 << 20)))
+    await asyncio.sleep(0)
+    pipes.close_now()
+    assert (loop.remove_reader(output), loop.remove_writer(stdin)) == (False, False)
+    assert await waiting == [None, None]
+    for fd in theirs:
+        os.close(fd)
+
+
+@pytest.mark.real_time(loop=asyncio.new_event_loop)  # uvloop does not tell what it watches
+async def test_closing_an_attachment_ends_its_read() -> None:
+    ours, shim = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    fd, attachment = ours.fileno(), Attachment(ours, (), lambda: asyncio.sleep(0))
+    with shim:
+        reading = asyncio.gather(attachment.read())
+        await asyncio.sleep(0)
+        await attachment.close()
+        assert not asyncio.get_running_loop().remove_reader(fd)
+        assert await reading == [None]
