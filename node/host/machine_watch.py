@@ -88,10 +88,13 @@ class MachineWatch:
             except OSError as error:
                 log.warning("the kernel reports no new addresses, so they are polled: %s", error)
             else:
-                loop.add_reader(sock, lambda: notified.set() if drain(sock) else None)
                 stack.callback(loop.remove_reader, sock)
             stale = True
             while True:
+                if stale and sock is not None:
+                    # After an overflow, the socket has an error, and uvloop stops watching it.
+                    loop.remove_reader(sock)
+                    loop.add_reader(sock, lambda own: notified.set() if drain(own) else None, sock)
                 began = loop.time()
                 stale = not await self._look(interfaces=stale) or sock is None
                 rest_until = loop.time() + min(POLL_S, (loop.time() - began) * _READ_SHARE)

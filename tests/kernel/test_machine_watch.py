@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+import uvloop
 
 from node.host import machine_watch
 from node.host.machine_watch import Fact, MachineWatch
@@ -92,3 +93,22 @@ def test_only_links_of_other_programs_wake_the_daemon(name: str, wakes: bool) ->
 
     with ThreadPoolExecutor(1, initializer=new_machine) as thread:
         assert (name in thread.submit(changed).result()) is wakes
+
+
+def test_changes_are_still_told_after_the_kernel_has_dropped_notifications(tmp_path: Path) -> None:
+    burst = tmp_path / "burst"
+    lines = (f"address {verb} 192.0.2.7/24 dev eth0\n" for verb in ("add", "del"))
+    burst.write_text("".join(lines) * 3000 + "address add 192.0.2.2/24 dev eth0\n")
+
+    async def watch() -> None:
+        machine, told = MachineWatch(tmp_path / "resolv.conf"), asyncio.Queue[None]()
+        running = asyncio.get_running_loop().create_task(machine.run())
+        with machine.subscribe(partial(told.put_nowait, None), Fact.ADDRESSES):
+            await told.get()
+            for command in (f"-batch {burst}", "address add 192.0.2.3/24 dev eth0"):
+                ip(command)
+                await told.get()
+        running.cancel()
+
+    with ThreadPoolExecutor(1, initializer=new_machine) as thread:
+        thread.submit(uvloop.run, asyncio.wait_for(watch(), 30)).result()
