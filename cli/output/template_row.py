@@ -7,8 +7,22 @@ from cli.output.times import date
 from common.docker.go_template import BadTemplate, Fields
 
 
+class _Struct(dict[str, Any]):
+    """Unlike a map, a struct of Go is true even if it is empty."""
+
+    def __bool__(self) -> bool:
+        return True
+
+
 class Details(Fields):
     """An object in the API's form. As with docker, `.ID` also means the field `Id`."""
+
+    def __init__(self, values: Mapping[str, Any]) -> None:
+        super().__init__(values)
+        match values:
+            case {"Spec": {"Mode": dict(modes)} as spec}:
+                empty = {name: _Struct() for name, mode in modes.items() if mode == {}}
+                self["Spec"] = {**spec, "Mode": modes | empty}
 
     def __missing__(self, name: str) -> Any:
         return self.get("Id") if name == "ID" else None

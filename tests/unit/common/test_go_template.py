@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cli.output.template_row import Row
+from cli.output.template_row import Details, Row
 from common.docker.go_template import BadTemplate, Budget, Template
 
 WEB: dict[str, Any] = {
@@ -153,3 +153,9 @@ def test_and_and_or_skip_the_arguments_after_the_deciding_one() -> None:
         "{{if (and .Health (index (.Health) 0).Log)}}a{{end}}{{or .Name (index .Mounts 9) | upper}}"
     )
     assert Template(text).render(WEB) == "WEB"
+
+
+def test_the_mode_of_a_global_service_is_true() -> None:
+    template = Template("{{if .Spec.Mode.Global}}global {{json .Spec.Mode}}{{end}}")
+    assert template.render(Details({"Spec": {"Mode": {"Global": {}}}})) == 'global {"Global":{}}'
+    assert template.render(Details({"Spec": {"Mode": {"Replicated": {"Replicas": 1}}}})) == ""
