@@ -48,7 +48,7 @@ class Reference(msgspec.Struct, frozen=True, kw_only=True):
         """Return the short name of the repository: `web`."""
         if self.host != DEFAULT_HOST:
             return self.repository
-        return self.path.removeprefix(f"{_LIBRARY}/")
+        return self.path.removeprefix(f"{_LIBRARY}/") if self.path.count("/") == 1 else self.path
 
     @property
     def key(self) -> str:
@@ -154,6 +154,7 @@ def login_keys(keys: Iterable[str], host: str) -> list[str]:
     Older docker commands also stored credentials under https://HOST/v1/. A login by browser stores
     tokens, which are no passwords, under further paths of Docker Hub.
     """
+    host = registry_of(host)
     found = [key for key in keys if registry_of(key) == host]
     return sorted(found, key=lambda key: key != server_key(host))
 

@@ -4,7 +4,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from common.docker.image_reference import Reference, has_tag_or_digest, parse, retagged, with_tag
+from common.docker.image_reference import (
+    Reference,
+    has_tag_or_digest,
+    login_keys,
+    parse,
+    retagged,
+    with_tag,
+)
 from common.errors import Conflict, Invalid, NotFound
 from worker.images.store import tags as names
 from worker.images.store.index import Index, Layer, Record
@@ -21,6 +28,7 @@ D = "sha256:" + "d" * 64
         ("docker.io/web", "docker.io/library/web:latest", "web:latest"),
         ("index.docker.io/web", "docker.io/library/web:latest", "web:latest"),
         ("team/web", "docker.io/team/web:latest", "team/web:latest"),
+        ("library/a/b", "docker.io/library/a/b:latest", "library/a/b:latest"),
         ("localhost/web", "localhost/web:latest", "localhost/web:latest"),
         ("127.0.0.1:5000/a/b:x", "127.0.0.1:5000/a/b:x", "127.0.0.1:5000/a/b:x"),
         ("[::1]:5000/a", "[::1]:5000/a:latest", "[::1]:5000/a:latest"),
@@ -216,3 +224,9 @@ def test_removing_an_image_id_with_two_tags_of_one_repository_needs_force() -> N
     with pytest.raises(Conflict, match="must be forced"):
         names.removed(two, names.find(two, A), [], force=False)
     assert names.removed(two, names.find(two, A), [], force=True).index == Index()
+
+
+def test_the_login_to_docker_hub_holds_for_its_registry_host() -> None:
+    hub = "https://index.docker.io/v1/"
+    host = parse("registry-1.docker.io/team/web").host
+    assert login_keys([f"{hub}access-token", "ghcr.io", hub], host) == [hub, f"{hub}access-token"]
