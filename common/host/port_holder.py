@@ -1,5 +1,6 @@
 """Finds the programs that use ports of this machine. Without root, some cannot be found."""
 
+import contextlib
 import os
 from collections.abc import Collection, Iterator
 from functools import lru_cache
@@ -65,11 +66,10 @@ def _owner(inode: str) -> str:
     socket = f"socket:[{inode}]"
     for pid, name in programs():
         try:
-            if any(
-                os.readlink(f"/proc/{pid}/fd/{fd}") == socket
-                for fd in os.listdir(f"/proc/{pid}/fd")
-            ):
-                return name
+            for fd in os.listdir(f"/proc/{pid}/fd"):
+                with contextlib.suppress(FileNotFoundError):  # it was closed meanwhile
+                    if os.readlink(f"/proc/{pid}/fd/{fd}") == socket:
+                        return name
         except OSError:  # the process has ended, or belongs to another user
             continue
     return ""
