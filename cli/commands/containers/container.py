@@ -216,7 +216,9 @@ def remove(client: Client, force: bool, volumes: bool, containers: tuple[str, ..
     """Remove containers."""
     for_each(
         containers,
-        lambda ref: client.delete(f"/containers/{ref}", force=force, v=volumes),
+        lambda ref: client.call(
+            "DELETE", f"/containers/{ref}", query={"force": force, "v": volumes}, patient=volumes
+        ),
         may_lack=force,
     )
 

@@ -77,7 +77,7 @@ def remove(
 def remove_here(client: Client, name: str, *, force: bool) -> None:
     """Remove a volume of this node. If only other nodes have it, say what to type."""
     try:
-        client.delete(f"/volumes/{name}", force=force)
+        client.call("DELETE", f"/volumes/{name}", query={"force": force}, patient=True)
     except ApiError as error:
         if error.status == HTTPStatus.NOT_FOUND and (hint := _elsewhere(client, name)):
             raise ApiError(error.status, f"no such volume on this node: {hint}") from None

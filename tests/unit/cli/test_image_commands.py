@@ -1,4 +1,4 @@
-"""Tests the requests of commands for images."""
+"""Tests the requests of commands for images, and of others that work on many files."""
 
 import pytest
 
@@ -12,8 +12,8 @@ def test_an_empty_tag_means_neither_latest_nor_all_tags(words: str) -> None:
     assert "invalid reference format" in str(invoke(*words.split()).exception)
 
 
-@pytest.mark.parametrize("words", ["load -q", "import -"])
-def test_unpacking_an_image_has_no_time_limit(words: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("words", ["image load -q", "image import -", "volume rm v", "rm -v c"])
+def test_work_on_many_files_has_no_time_limit(words: str, monkeypatch: pytest.MonkeyPatch) -> None:
     limits = []
 
     def connection(_: Client, timeout_s: float | None) -> None:
@@ -22,5 +22,5 @@ def test_unpacking_an_image_has_no_time_limit(words: str, monkeypatch: pytest.Mo
 
     monkeypatch.setattr(Client, "check_shoal", lambda _: None)
     monkeypatch.setattr(Client, "connection", connection)
-    invoke("image", *words.split(), typed="archive")
+    invoke(*words.split(), typed="archive")
     assert limits == [None]
