@@ -149,7 +149,7 @@ class Client:
             body=body,
             content_type=content_type,
             headers=headers,
-            patient=bool(body),  # the daemon may unpack all of it before its first report
+            patient=method not in _READING,  # unpacking or a quiet build precedes the first report
         )
         response.remove_time_limit()
         for line in response:

@@ -128,3 +128,13 @@ def test_the_kernel_watches_a_tcp_connection_and_a_closed_port_names_the_access(
             assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) < 60
     with pytest.raises(CliError, match=r"your certificate was revoked.*shoal access ls$"):
         Client(host, tls=ssl.create_default_context()).get("/info")
+
+
+def test_a_quiet_build_has_no_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    ours, theirs = socket.socketpair()
+    limits = []
+    monkeypatch.setattr(UnixConnection, "connect", lambda self: limits.append(self.timeout) or ours)
+    with theirs:
+        theirs.sendall(CHUNKED + b"2\r\n{}\r\n0\r\n\r\n")
+        assert list(Client("unix:///none").objects("POST", "/build", query={"q": True})) == [{}]
+    assert limits == [None]
