@@ -4,6 +4,7 @@ Python's http.client imports `email` and `ssl`, which takes longer than most req
 some responses silently when their connection breaks.
 """
 
+import contextlib
 import io
 import re
 import socket
@@ -62,7 +63,13 @@ class Connection:
         try:
             sock.sendall("\r\n".join(lines).encode())
             for piece in _framed(body):
-                sock.sendall(piece)
+                try:
+                    sock.sendall(piece)
+                except ConnectionError:
+                    # The daemon may have said why it takes no more, such as a full disk.
+                    with contextlib.suppress(OSError, HttpError):
+                        return receive(sock, method)
+                    raise
             return receive(sock, method)
         except BaseException:
             sock.close()

@@ -138,3 +138,23 @@ def test_a_quiet_build_has_no_time_limit(monkeypatch: pytest.MonkeyPatch) -> Non
         theirs.sendall(CHUNKED + b"2\r\n{}\r\n0\r\n\r\n")
         assert list(Client("unix:///none").objects("POST", "/build", query={"q": True})) == [{}]
     assert limits == [None]
+
+
+@pytest.mark.parametrize(
+    ("answer", "error"),
+    [
+        (b"HTTP/1.1 500 No\r\nContent-Length: 8\r\n\r\nno space", "^no space$"),
+        (b"", "closed the connection"),
+    ],
+)
+def test_an_error_during_an_upload_is_shown(monkeypatch, answer: bytes, error: str) -> None:
+    ours, theirs = socket.socketpair()
+    monkeypatch.setattr(UnixConnection, "connect", lambda _: ours)
+
+    def body():
+        with theirs:
+            theirs.sendall(answer)
+        yield b"more"
+
+    with pytest.raises(CliError, match=error):
+        Client("unix:///none").open("POST", "/build", body=body())
