@@ -49,6 +49,7 @@ class _Commands(click.Group):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Treat `help run` as `run --help`."""
+        args = spelled_out(self, args)
         try:
             return super().parse_args(ctx, [*args[1:], "--help"] if args[:1] == ["help"] else args)
         except click.exceptions.NoSuchOption as error:

@@ -25,7 +25,8 @@ def spelled_out(command: click.Command, words: Sequence[str]) -> list[str]:
         if isinstance(param, click.Option)
         for name in (*param.opts, *param.secondary_opts)
     }
-    ends_early = not command.context_settings.get("allow_interspersed_args", True)
+    is_mixed = command.allow_interspersed_args
+    ends_early = not command.context_settings.get("allow_interspersed_args", is_mixed)
     left, result = list(words), list[str]()
     while left:
         word = left.pop(0)
@@ -35,7 +36,11 @@ def spelled_out(command: click.Command, words: Sequence[str]) -> list[str]:
         option = options.get(name)
         wanted = docker_values.boolean(value)
         if option is not None and option.is_flag and wanted is not None:
-            result += [name] if wanted else option.secondary_opts[:1]
+            opposite = option.opts if name in option.secondary_opts else option.secondary_opts
+            result += [name] if wanted else opposite[:1]
+            continue
+        if value and name[:1] == "-" and name[:2] != "--" and takes_next(name, options):
+            result += [name, value]  # click would take "=80" as the value of -p=80
             continue
         result.append(word)
         if left and not equals and takes_next(word, options):

@@ -4,6 +4,7 @@ import pytest
 
 from cli.commands.containers.container import container
 from cli.flags.docker_syntax import spelled_out
+from cli.main import shoal
 
 
 @pytest.mark.parametrize(
@@ -18,6 +19,7 @@ from cli.flags.docker_syntax import spelled_out
         ),
         ("run -eA=b -ite --rm=true box --tty=1", "run -eA=b -ite --rm=true box --tty=1"),
         ("run --rm=maybe --nosuch=true box", "run --rm=maybe --nosuch=true box"),
+        ("run --no-sig-proxy=false box", "run --sig-proxy box"),
         ("ls extra --all=true", "ls extra --all"),
         ("rm -- --force=true", "rm -- --force=true"),
         ("ps --all=true", "ls --all"),
@@ -27,3 +29,10 @@ from cli.flags.docker_syntax import spelled_out
 )
 def test_flags_with_true_or_false_mean_the_same_as_in_docker(typed: str, meant: str) -> None:
     assert spelled_out(container, typed.split()) == meant.split()
+
+
+def test_an_equals_sign_after_a_short_option_is_not_part_of_its_value() -> None:
+    typed = ["run", "-e=A=b", "-itp=80:80", "-eB=c", "box", "-u=1"]
+    assert " ".join(spelled_out(container, typed)) == "run -e A=b -itp 80:80 -eB=c box -u=1"
+    ctx = shoal.make_context("shoal", ["-H=unix:///none", "run", "box", "-H=a", "-v=1"])
+    assert (ctx.params["host"], ctx.args) == ("unix:///none", ["box", "-H=a", "-v=1"])
