@@ -83,7 +83,11 @@ class _Commands(click.Group):
             is_other = isinstance(command, click.Group) and rest and rest[0] not in command.commands
             if name == "service" and is_other and (meant := service_command_meant(rest)):
                 raise click.UsageError(f"No such command {rest[0]!r}. Use instead: {meant}", ctx)
-            if rest[:1] == ["deploy"] and name == "stack" and (meant := deploy_meant(rest[1:])):
+            if (
+                rest[:1] == ["deploy"]
+                and name == "stack"
+                and (meant := deploy_meant(self._group(ctx, name), rest[1:]))
+            ):
                 raise click.UsageError(f"give the compose file with -f: {meant}", ctx)
             return name, command, spelled_out(command, rest) if command is not None else rest
         except click.exceptions.NoSuchCommand as error:

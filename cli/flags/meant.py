@@ -265,12 +265,7 @@ def options_first(command: click.Command, image: str, arguments: Sequence[str]) 
     The user wrote `arguments` after the image, so even options among them go to the container, as
     in Docker. Returns "" if `arguments` do not begin with options of `command`.
     """
-    options = {
-        name: param
-        for param in command.params
-        if isinstance(param, click.Option)
-        for name in param.opts
-    }
+    options = _options(command)
     moved: list[str] = []
     left = list(arguments)
     while left and left[0].partition("=")[0] in options:
@@ -278,6 +273,15 @@ def options_first(command: click.Command, image: str, arguments: Sequence[str]) 
         if left and "=" not in moved[-1] and takes_next(moved[-1], options):
             moved.append(left.pop(0))
     return " ".join([*moved, image, *left]) if moved else ""
+
+
+def _options(command: click.Command) -> dict[str, click.Option]:
+    return {
+        name: param
+        for param in command.params
+        if isinstance(param, click.Option)
+        for name in param.opts
+    }
 
 
 def _file(words: list[str]) -> tuple[str, list[str]]:
@@ -293,12 +297,18 @@ def _file(words: list[str]) -> tuple[str, list[str]]:
     return file, others
 
 
-def deploy_meant(words: Sequence[str]) -> str:
+def deploy_meant(stack: click.Group, words: Sequence[str]) -> str:
     """Return the command line to suggest if a user typed `stack deploy FILE` without `-f`.
 
     Return "" if no argument is a compose file.
     """
-    _, others = _file(list(words))
+    options, others = _options(stack.commands["deploy"]), []
+    left = iter(words)
+    for word in left:
+        if not word.startswith("-"):
+            others.append(word)
+        elif takes_next(word, options):
+            next(left, "")
     files = [word for word in others if word.endswith((".yaml", ".yml"))]
     names = [word for word in others if word not in files] or ["STACK"]
     return f"shoal stack deploy -f {files[0]} {names[0]}" if files else ""

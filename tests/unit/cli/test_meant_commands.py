@@ -196,3 +196,9 @@ def test_node_activate_ends_a_drain(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Client, "post", lambda self, path, body, **query: sent.append(body))
     result = CliRunner().invoke(shoal, ["node", "activate", "n1"])
     assert (result.exit_code, sent) == (0, [{"Role": "worker", "Availability": "active"}])
+
+
+@pytest.mark.parametrize("option", ["-m", "--message", "-qf", "-c"])
+def test_the_value_of_an_option_is_no_misplaced_compose_file(option: str) -> None:
+    result = CliRunner().invoke(shoal, ["stack", "deploy", option, "new compose.yaml", "--help"])
+    assert result.exit_code == 0, result.output
