@@ -53,7 +53,15 @@ def every_login() -> dict[str, str]:
     servers = {*config.get("auths", {}), *config.get("credHelpers", {})}
     if store := config.get("credsStore"):
         servers |= set(json.loads(_ask(store, "list", "") or "{}"))
-    found = {server: login for server in servers if (login := _found(registry_of(server)))}
+    found, errors = {}, set()
+    for server in servers:
+        try:
+            if login := _found(registry_of(server)):
+                found[server] = login
+        except CliError as error:  # the build may not need this registry
+            errors.add(str(error))
+    for text in sorted(errors):
+        click.echo(f"Warning: {text}", err=True)
     return {"X-Registry-Config": base64.urlsafe_b64encode(json.dumps(found).encode()).decode()}
 
 

@@ -157,3 +157,11 @@ def test_logout_removes_the_login_from_a_linked_file(
     monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
     assert CliRunner().invoke(logout, ["r.io"]).exit_code == 0
     assert "r.io" not in (tmp_path / "real").read_text()
+
+
+def test_a_missing_helper_of_one_registry_stops_no_build(tmp_path, monkeypatch, capsys) -> None:
+    (tmp_path / "config.json").write_text('{"credHelpers": {"a.io": "gone", "b.io": "gone"}}')
+    monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
+    keep_login("r.io", "me", "word", None)
+    assert [*json.loads(base64.urlsafe_b64decode(every_login()["X-Registry-Config"]))] == ["r.io"]
+    assert capsys.readouterr().err.count("Warning: cannot run docker-credential-gone") == 1
