@@ -86,6 +86,8 @@ def _known(config: dict[str, Any], host: str) -> dict[str, str]:
     if login.get("identitytoken"):
         return {"identitytoken": login["identitytoken"]}
     name, _, password = base64.b64decode(login.get("auth", "")).decode().partition(":")
+    if not name:
+        name, password = login.get("username", ""), login.get("password", "")
     return _either(name, password) if name else {}
 
 
@@ -139,7 +141,7 @@ def keep_login(host: str, username: str, password: str, token: str | None) -> No
 
 def _helper(config: dict[str, Any], host: str) -> str:
     helpers = config.get("credHelpers", {})
-    return str(helpers.get(host) or helpers.get(server_key(host)) or config.get("credsStore") or "")
+    return str(helpers.get(host, helpers.get(server_key(host), config.get("credsStore"))) or "")
 
 
 def _ask(helper: str, verb: str, text: str) -> str:
@@ -182,7 +184,7 @@ def _read() -> dict[str, Any]:
     Raises CliError.
     """
     try:
-        found = json.loads(_file().read_text())
+        found = json.loads(_file().read_text().strip() or "{}")
         if not isinstance(found, dict):
             raise ValueError("it contains no JSON object")
     except FileNotFoundError:

@@ -165,3 +165,17 @@ def test_a_missing_helper_of_one_registry_stops_no_build(tmp_path, monkeypatch, 
     keep_login("r.io", "me", "word", None)
     assert [*json.loads(base64.urlsafe_b64decode(every_login()["X-Registry-Config"]))] == ["r.io"]
     assert capsys.readouterr().err.count("Warning: cannot run docker-credential-gone") == 1
+
+
+@pytest.mark.parametrize(
+    ("text", "password"),
+    [
+        ("\n", None),
+        ('{"auths": {"r.io": {"username": "a", "password": "b"}}}', "b"),
+        ('{"auths":{"r.io":{"auth":"YTpi"}},"credsStore":"gone","credHelpers":{"r.io":""}}', "b"),
+    ],
+)
+def test_files_written_by_hand_work_as_in_docker(tmp_path, monkeypatch, text, password) -> None:
+    (tmp_path / "config.json").write_text(text)
+    monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
+    assert sent("r.io/x").get("password") == password
