@@ -36,7 +36,7 @@ def _host(text: str) -> str:
 
 def _host_names(line: str) -> tuple[str, ...]:
     address, *names = line.split()
-    return (*(f"{name}:{address}" for name in names), *names)
+    return (*(f"{name}{sign}{address}" for name in names for sign in ":="), *names)
 
 
 NETWORK = Group(

@@ -263,3 +263,9 @@ def test_a_command_may_have_the_name_of_its_image(monkeypatch: pytest.MonkeyPatc
     words = ["-d", "--no-resolve-image", "--image", "node", "node", "app.js"]
     create.main(words, obj=Client("unix:///none"), standalone_mode=False)
     assert sent[0]["TaskTemplate"]["ContainerSpec"]["Args"] == ["node", "app.js"]
+
+
+def test_a_host_is_removed_in_the_form_in_which_it_was_added() -> None:
+    hosts = ("db=10.0.0.1",)
+    spec = updated(created({"host": hosts}, {}), {"host_rm": hosts}, {})
+    assert spec["TaskTemplate"]["ContainerSpec"]["Hosts"] == []
