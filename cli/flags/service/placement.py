@@ -1,5 +1,7 @@
 """Flags that decide on which nodes a service's tasks run."""
 
+import re
+
 import click
 
 from cli.flags.service.flag import PLACEMENT, Group, Spec, label, listed, setting
@@ -19,6 +21,12 @@ def _preference(text: str) -> Spec:
     return {"Spread": {"SpreadDescriptor": descriptor}}
 
 
+def _spellings(constraint: str) -> tuple[str, ...]:
+    """Return a constraint as it is, and without and with spaces around its operator."""
+    parts = [part.strip() for part in re.split(r"([=!][=~]|[<>]=?)", constraint, maxsplit=1)]
+    return constraint, "".join(parts), " ".join(parts)
+
+
 NODES = Group(
     "Placement on nodes",
     (
@@ -26,7 +34,7 @@ NODES = Group(
                "Run tasks only on nodes that match, such as node.role==worker or "
                "node.labels.zone!=a. Also: KEY in (A, B), KEY notin (A, B), KEY>=NUMBER, "
                "KEY=~web-*, KEY!~web-*, KEY exists, KEY notexists.",
-               "Remove a constraint."),
+               "Remove a constraint.", names=_spellings),
         listed("placement-pref", (*PLACEMENT, "Preferences"), _PREFERENCE, _PREFERENCE,
                "Spread the tasks evenly over the values of this node label.",
                "Stop spreading the tasks over this node label.",

@@ -269,3 +269,9 @@ def test_a_host_is_removed_in_the_form_in_which_it_was_added() -> None:
     hosts = ("db=10.0.0.1",)
     spec = updated(created({"host": hosts}, {}), {"host_rm": hosts}, {})
     assert spec["TaskTemplate"]["ContainerSpec"]["Hosts"] == []
+
+
+def test_a_constraint_is_removed_with_or_without_spaces() -> None:
+    spec = created({"constraint": ("node.id == a", "node.id!=b", "node.id != a")}, {})
+    updated(spec, {"constraint_rm": ("node.id==a", "node.id != b")}, {})
+    assert spec["TaskTemplate"]["Placement"]["Constraints"] == ["node.id != a"]
