@@ -50,6 +50,10 @@ def stack_keeping(
         if has_files:
             rest = {field: value for field, value in entry.items() if field != "env_file"}
             tree["services"] = tree["services"] | {key: rest}
+        elif entry.get("env_file"):  # an optional file would count as empty
+            raise Invalid(
+                f"services.{key}.env_file: the console has no other files; use: shoal stack deploy"
+            )
         kept[f"{name}_{key}"] = lines = _kept_variables(lines, old, entry, has_files)
         if lines:
             notes.append(f"services.{key} keeps its deployed {', '.join(map(_name, lines))}")

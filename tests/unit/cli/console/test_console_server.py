@@ -293,3 +293,9 @@ async def test_a_deployment_follows_its_plan_if_the_cluster_stores_them(
         assert (body["After"], body["Message"]) == (after, "why")
         body = body["Stack"]
     assert [service["Name"] for service in body["Services"]] == ["shop_web"]
+
+
+def test_the_variables_of_an_optional_file_are_not_dropped_with_another_file():
+    deployed = DEPLOYED.replace("/app/a.env", "[/b.env, {path: /a.env, required: false}]")
+    with pytest.raises(CliError, match=r"web\.env_file: the console has no other files"):
+        spec_of("shop", deployed.replace("/b.env, ", ""), deployed, VARIABLES)
