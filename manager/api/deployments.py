@@ -173,7 +173,7 @@ class Deployments:
 
     def _roll_back(self, tx: Tx, stack: str, request: RollbackRequest) -> _Begun:
         target = history.target(history.of(tx, stack), stack, request.to)
-        spec = self._stacks.prepared(contents.for_rollback(tx, target))
+        spec = self.prepared(contents.for_rollback(tx, target))
         asked = DeploymentRequest(
             message=request.message or target.message,
             request_id=request.request_id,
@@ -182,7 +182,7 @@ class Deployments:
         return self._begin(tx, spec, asked, rollback_to=target.number)
 
     def _restore(self, tx: Tx, target: Deployment) -> Outcome:
-        spec = self._stacks.prepared(contents.for_rollback(tx, target))
+        spec = self.prepared(contents.for_rollback(tx, target))
         parts = self._stacks.write(tx, spec, prune=True)
         for service in of_stack(tx, target.stack, Service):
             deployment_steps.skip_run(tx, service)

@@ -371,6 +371,18 @@ async def test_the_first_deployment_of_an_existing_stack_can_be_rolled_back(clus
     assert cluster.serving() == ["web:1"] * 2
 
 
+async def test_a_rollback_to_the_stack_as_found_does_not_run_its_migration(cluster):
+    db, migrate, web = stack(1).services
+    once = replace(migrate.task_template, restart_policy=RestartPolicy(condition="none"))
+    cluster.agents.fails["migrate:1"] = TaskState.COMPLETE
+    services = db, replace(migrate, task_template=once), web
+    await cluster.api.stacks.deploy(replace(stack(1), services=services))
+    await asyncio.sleep(60)
+    assert ((await cluster.deploy(stack(2))).number, len(cluster.runs)) == (2, 2)
+    assert ((await cluster.roll_back()).state, len(cluster.runs)) == ("succeeded", 2)
+    assert cluster.serving() == ["web:1"] * 2
+
+
 async def test_a_failed_migration_leaves_no_way_around_it(cluster):
     await cluster.deploy(stack(1))
     cluster.agents.fails["migrate:2"] = TaskState.FAILED
