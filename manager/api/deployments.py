@@ -192,12 +192,13 @@ class Deployments:
         self, tx: Tx, spec: StackSpec, request: DeploymentRequest, rollback_to: int = 0
     ) -> _Begun:
         now, name = self._clock.now(), spec.name
+        # Before the rehearsal, which has to keep the secrets and configs for a rollback, too.
+        earlier = history.of(tx, name) or self._as_found(tx, name, now)
         wanted = _copy(tx)
         parts = self._stacks.write(wanted, spec, prune=request.prune)
         if (caller := restricted_caller()) is not None:
             shares.check(tx, wanted, wanted.events, caller)
         _judge(tx, wanted)
-        earlier = history.of(tx, name) or self._as_found(tx, name, now)
         if request.rollback_on_failure:
             self._check_way_back(wanted, earlier)
         stack, latest = contents.copy_of(wanted, name), next(iter(earlier), None)

@@ -383,6 +383,17 @@ async def test_a_rollback_to_the_stack_as_found_does_not_run_its_migration(clust
     assert cluster.serving() == ["web:1"] * 2
 
 
+async def test_the_first_deployment_that_removes_a_secret_has_a_way_back(cluster):
+    secrets = *stack(1).secrets, SecretSpec(name="s_old", data=b"x")
+    await cluster.api.stacks.deploy(
+        cluster.deployments.prepared(replace(stack(1), secrets=secrets))
+    )
+    await asyncio.sleep(60)
+    cluster.agents.fails["web:2"] = TaskState.FAILED
+    assert (await cluster.deploy(stack(2), rollback_on_failure=True)).rolled_back_by == 3
+    assert [one.spec.data for one in cluster.store.view().find(Secret, name="s_old")] == [b"x"]
+
+
 async def test_a_failed_migration_leaves_no_way_around_it(cluster):
     await cluster.deploy(stack(1))
     cluster.agents.fails["migrate:2"] = TaskState.FAILED
