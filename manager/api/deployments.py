@@ -201,7 +201,8 @@ class Deployments:
         _judge(tx, wanted)
         if request.rollback_on_failure:
             self._check_way_back(wanted, earlier)
-        stack, latest = contents.copy_of(wanted, name), next(iter(earlier), None)
+        stack = contents.with_asked_scale(contents.copy_of(wanted, name), spec)
+        latest = next(iter(earlier), None)
         if latest is not None and (kept := _as_wanted(tx, latest, stack, parts, now)):
             if kept.state == SUCCEEDED:  # credentials and the compose file can still be new
                 parts = self._stacks.write(tx, spec, prune=request.prune)

@@ -128,6 +128,17 @@ def for_rollback(view: View, deployment: Deployment) -> StackSpec:
     )
 
 
+def with_asked_scale(copy: StackSpec, asked: StackSpec) -> StackSpec:
+    """Leave out the replicas of the autoscaled services for which `asked` has no number.
+
+    The autoscaler can change them while the service waits for a migration.
+    """
+    modes = ((spec.name, spec.mode.replicated) for spec in asked.services)
+    fixed = {name for name, mode in modes if mode is not None and mode.replicas is not None}
+    specs = (spec if spec.name in fixed else _without_scale(spec) for spec in copy.services)
+    return replace(copy, services=tuple(specs))
+
+
 def _without_scale(spec: ServiceSpec) -> ServiceSpec:
     """Leave out the replicas of an autoscaled service, which follow the present load."""
     if extensions.parse_stored(spec).autoscale is None:

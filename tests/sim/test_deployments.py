@@ -15,7 +15,7 @@ from common.ids import Ids
 from common.model.access import AccessRole, Caller
 from common.model.caller import acting_as
 from common.model.deployment import Deployment, DeploymentRequest, RollbackRequest
-from common.model.extension_labels import DEPENDS_ON
+from common.model.extension_labels import AUTOSCALE, AUTOSCALE_CPU, DEPENDS_ON
 from common.model.image import RegistryAuth
 from common.model.network import Network, NetworkSpec
 from common.model.node import Availability
@@ -392,6 +392,30 @@ async def test_the_first_deployment_that_removes_a_secret_has_a_way_back(cluster
     cluster.agents.fails["web:2"] = TaskState.FAILED
     assert (await cluster.deploy(stack(2), rollback_on_failure=True)).rolled_back_by == 3
     assert [one.spec.data for one in cluster.store.view().find(Secret, name="s_old")] == [b"x"]
+
+
+@pytest.mark.parametrize(
+    ("replicas", "commands", "expected"), [(None, 1, 5), (None, 2, 5), (2, 1, 2)]
+)
+async def test_a_service_that_is_autoscaled_during_a_migration_keeps_its_replicas(
+    cluster, replicas, commands, expected
+):
+    def with_replicas(spec, count):
+        return replace(spec, mode=ServiceMode(replicated=ReplicatedService(replicas=count)))
+
+    def autoscaled(version):
+        *others, web = stack(version).services
+        web = replace(web, labels=web.labels | {AUTOSCALE: "1-9", AUTOSCALE_CPU: "0.5"})
+        return replace(stack(version), services=(*others, with_replicas(web, replicas)))
+
+    await cluster.deploy(autoscaled(1))
+    await cluster.start(autoscaled(2))
+    web = cluster.api.services.get("s_web")
+    await cluster.put(replace(web, spec=with_replicas(web.spec, 5)))
+    if commands > 1:
+        await cluster.start(autoscaled(2))
+    assert (await cluster.ended(2)).state == "succeeded"
+    assert cluster.serving() == ["web:2"] * expected
 
 
 async def test_a_failed_migration_leaves_no_way_around_it(cluster):
