@@ -32,6 +32,7 @@ from manager.specs.backup_template import template_of
 from manager.specs.local_volumes import volume_mounts
 from manager.specs.sight import sees
 from manager.specs.stacks import living
+from manager.specs.task_dirty import chosen_spec
 from manager.store.change import Event
 from manager.store.view import View
 from manager.volume_rules import records
@@ -95,7 +96,8 @@ def check_exec(view: View, task: Task, caller: Caller) -> None:
     if service is None:
         raise Hidden(f"task {task.id} not found")
     # During an update, a task can have an earlier spec than its service.
-    as_running = replace(service, spec=replace(service.spec, task_template=task.spec))
+    spec = replace(service.spec, task_template=chosen_spec(task, service))
+    as_running = replace(service, spec=spec)
     try:
         _check_service(References(view, view, caller), as_running, caller)
     except (Forbidden, Hidden) as error:
@@ -202,8 +204,8 @@ def _check_succession(
         return
     # Earlier tasks run beside the new ones, and a failed update brings the earlier spec back.
     tasks = view.find(Task, service_id=new.id)
-    live = {id(task.spec): task.spec for task in tasks if not task.status.state.has_ended}
-    running = [replace(old.spec, task_template=spec) for spec in live.values()]
+    live = {id(task.spec): task for task in tasks if not task.status.state.has_ended}
+    running = [replace(old.spec, task_template=chosen_spec(task, old)) for task in live.values()]
     try:
         for spec in (old.spec, new.previous_spec or old.spec, *running):
             for found in allow_list.beyond_service(spec):

@@ -41,7 +41,7 @@ def is_dirty(service: Service, task: Task, node: Node | None) -> bool:
     wanted = service.spec.task_template
     if _image(task.spec) != _image(wanted):  # fast path: most updates change the image
         return True
-    actual = _comparable(task, service)
+    actual = chosen_spec(task, service)
     if actual == wanted:
         return False
     actual, wanted = _full(actual), _full(wanted)
@@ -123,7 +123,7 @@ def _unless_default(part: M | None) -> M | None:
     return None if part is None or part == type(part)() else part
 
 
-def _comparable(task: Task, service: Service) -> TaskSpec:
+def chosen_spec(task: Task, service: Service) -> TaskSpec:
     """Return the spec of `task`, but without its log driver if this is the cluster's default.
 
     If this default changes, existing tasks keep the old one. A log driver that the service itself

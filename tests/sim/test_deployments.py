@@ -10,10 +10,11 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from common.errors import Conflict, Invalid
+from common.errors import Conflict, Forbidden, Invalid
 from common.ids import Ids
 from common.model.access import AccessRole, Caller
 from common.model.caller import acting_as
+from common.model.cluster import TaskDefaults
 from common.model.deployment import Deployment, DeploymentRequest, RollbackRequest
 from common.model.extension_labels import AUTOSCALE, AUTOSCALE_CPU, DEPENDS_ON
 from common.model.image import RegistryAuth
@@ -33,6 +34,7 @@ from common.model.stack_run import RunConfig
 from common.model.task import (
     ContainerSpec,
     FileTarget,
+    LogDriver,
     NetworkAttachmentConfig,
     PortConfig,
     RestartPolicy,
@@ -41,6 +43,7 @@ from common.model.task import (
     TaskState,
 )
 from common.version import VERSION
+from manager.access.judge import check_exec
 from manager.allocator.allocator import Allocator
 from manager.api.runs import put_run
 from manager.deployments import history
@@ -416,6 +419,23 @@ async def test_a_service_that_is_autoscaled_during_a_migration_keeps_its_replica
         await cluster.start(autoscaled(2))
     assert (await cluster.ended(2)).state == "succeeded"
     assert cluster.serving() == ["web:2"] * expected
+
+
+async def test_the_default_log_driver_of_the_cluster_does_not_lock_out_a_role(cluster):
+    settings, defaults = (
+        cluster.api.cluster.get(),
+        TaskDefaults(log_driver=LogDriver(name="syslog")),
+    )
+    await cluster.put(replace(settings, spec=replace(settings.spec, task_defaults=defaults)))
+    ci = Caller(name="ci", via="access", role=AccessRole.DEPLOY, stacks=("s",))
+    with acting_as(ci):
+        for version in (1, 2):
+            assert (await cluster.deploy(stack(version))).state == "succeeded"
+    check_exec(cluster.store.view(), cluster.tasks()[0], ci)
+    template = cluster.api.services.get("s_web").spec.task_template
+    await cluster.change_web(task_template=replace(template, log_driver=defaults.log_driver))
+    with pytest.raises(Forbidden, match="log driver syslog"):
+        check_exec(cluster.store.view(), cluster.tasks()[0], ci)
 
 
 async def test_a_failed_migration_leaves_no_way_around_it(cluster):
