@@ -86,12 +86,14 @@ class Deployments:
     async def history(self, stack: str) -> History:
         view, now = self._store.view(), self._clock.now()
         found = history.of(view, stack)
+        with acting_as(None):  # an admin may have given the stack a network of others
+            whole = self._store.view()
 
         def read() -> History:
             back = history.last_good(found)
             return History(
                 deployments=tuple(shown(view, one, now) for one in found),
-                changes=tuple(contents.changes_since(view, found[0])) if found else (),
+                changes=tuple(contents.changes_since(whole, found[0])) if found else (),
                 rollback_to=back.number if back is not None else 0,
                 enabled=history.is_kept(view),
             )

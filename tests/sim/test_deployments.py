@@ -438,6 +438,15 @@ async def test_the_default_log_driver_of_the_cluster_does_not_lock_out_a_role(cl
         check_exec(cluster.store.view(), cluster.tasks()[0], ci)
 
 
+async def test_the_history_shows_a_role_no_change_for_a_network_that_it_cannot_see(cluster):
+    await cluster.api.networks.create(NetworkSpec(name="front"))
+    db = service("db", 1)
+    template = replace(db.task_template, networks=(NetworkAttachmentConfig(target="front"),))
+    await cluster.deploy(StackSpec(name="s", services=(replace(db, task_template=template),)))
+    with acting_as(Caller(name="ann", via="access", role=AccessRole.VIEW, stacks=("s",))):
+        assert (await cluster.deployments.history("s")).changes == ()
+
+
 async def test_a_failed_migration_leaves_no_way_around_it(cluster):
     await cluster.deploy(stack(1))
     cluster.agents.fails["migrate:2"] = TaskState.FAILED
