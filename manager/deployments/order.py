@@ -69,7 +69,7 @@ def awaits(
     now: jobs that are done, and other services that have had a task.
     """
     edges = _edges(specs)
-    _add_shared_images(edges, specs, old, runs)
+    _add_shared_images(edges, specs, old, runs, started)
     # A service that has left the stack serves until the last one is written.
     is_complete = old.keys() <= edges.keys()
     nearest: dict[str, set[str]] = {}
@@ -111,7 +111,11 @@ def _awaited(edges: Edges) -> set[str]:
 
 
 def _add_shared_images(
-    edges: Edges, specs: Sequence[ServiceSpec], old: Mapping[str, Service], runs: Collection[str]
+    edges: Edges,
+    specs: Sequence[ServiceSpec],
+    old: Mapping[str, Service],
+    runs: Collection[str],
+    started: Collection[str],
 ) -> None:
     """Let a service that gets the new image of a migration wait for it, also without depends_on."""
     migrations: dict[str, list[str]] = {}
@@ -125,7 +129,9 @@ def _add_shared_images(
             if spec.name in needed and spec.name in _reached(edges, [migration]):
                 continue  # they would wait for each other
             before = old.get(spec.name) or old.get(migration)
-            if before is not None and _code(before.spec) != _code(spec):
+            # A failed migration has the new image already.
+            is_retry = spec.name not in old and migration not in started
+            if before is not None and (is_retry or _code(before.spec) != _code(spec)):
                 edges[spec.name][migration] = _COMPLETED
 
 

@@ -655,3 +655,15 @@ async def test_the_history_of_a_service_names_the_rollback_of_its_stack(cluster)
         for name in ("s_web", "s_db")
     )
     assert (web, db) == (["rollback", "update", "create"], ["create"])
+
+
+async def test_a_new_service_with_the_image_of_a_failed_migration_waits_for_its_next_run(cluster):
+    worker = replace(service("migrate", 2), name="s_worker")
+    with_worker = replace(stack(2), services=(*stack(2).services, worker))
+    await cluster.deploy(stack(1))
+    cluster.agents.fails["migrate:2"] = TaskState.FAILED
+    for _ in range(2):
+        assert (await cluster.deploy(with_worker)).state == "failed"
+        assert not cluster.store.view().has(Service, name="s_worker")
+    cluster.agents.fails.clear()
+    assert (await cluster.deploy(with_worker)).state == "succeeded"
