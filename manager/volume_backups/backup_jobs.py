@@ -138,17 +138,18 @@ class BackupJobs:
             if job is not None:
                 tx.put(replace(job, pending_delete=True))
             return
+        volumes = volumes_of(service, job)
         # The job would create an empty volume, and make that the newest backup. `shoal why` reports
         # both cases.
-        if local_volumes.backup_obstacle(service) or _lacks_files(tx, service):
+        if local_volumes.backup_obstacle(service) or _lacks_files(tx, service, volumes):
             if job is not None:
                 tx.put(replace(job, pending_delete=True))
             return
         template, nodes = template_of(tx, service), _nodes(tx, service)
-        if template is None or not nodes or not volumes_of(service):
+        if template is None or not nodes or not volumes:
             # Keep the job as it is: the volumes may still be on the nodes of earlier tasks.
             return
-        spec = backup_job(service, template.spec, nodes)
+        spec = backup_job(service, template.spec, nodes, job)
         if job is not None and stack_of_service(job.spec) != stack_of_service(spec):
             # Its earlier revisions and logs must not reach the roles of another stack.
             tx.put(replace(job, pending_delete=True))
@@ -172,9 +173,9 @@ def job_of(view: View, service: str, name: str) -> Service | None:
     return None
 
 
-def _lacks_files(view: View, service: Service) -> bool:
+def _lacks_files(view: View, service: Service, volumes: tuple[str, ...]) -> bool:
     """Whether the files of a volume of `service` are lost, given up, or perhaps not the newest."""
-    for record in (records.get(view, volume) for volume in volumes_of(service)):
+    for record in (records.get(view, volume) for volume in volumes):
         if not record.is_outdated and sharing.of(view, service, record) is sharing.Sharing.EACH:
             continue  # it has no home, and the other nodes still have their files
         own = [copy for copy in record.copies if users.name_of(service) in copy.users]

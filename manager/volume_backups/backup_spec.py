@@ -15,7 +15,7 @@ from common.model.mounts import Mount, VolumeOptions
 from common.model.node import Node, NodeDescription
 from common.model.service import GlobalJob, ReplicatedJob, Service, ServiceMode, ServiceSpec
 from common.model.task import ContainerSpec, Placement, Platform, RestartPolicy
-from manager.specs import local_volumes
+from manager.specs import defaults, local_volumes
 from manager.specs.backup_names import backup_name, restore_name
 from manager.specs.local_volumes import Scope
 
@@ -36,28 +36,41 @@ _ANY_NODE = Node(
 )
 
 
-def volumes_of(service: Service, node: Node = _ANY_NODE) -> tuple[str, ...]:
+def volumes_of(service: Service, job: Service | None, node: Node = _ANY_NODE) -> tuple[str, ...]:
     """Return the names that the volumes of a service's tasks have on `node`.
 
     Without `node`, names that depend on the node stay templates, which the job's tasks fill in.
+    `job` is the present backup job.
     """
     slots, left_out = local_volumes.slots_of(service), local_volumes.not_in_backups(service)
     first = local_volumes.volumes_of(service, slots[0])
     has_slots = any(v.scope is Scope.SLOT and v.name not in left_out for v in first)
     found = (
         volume.name
-        for slot in (slots if has_slots else slots[:1])
+        for slot in (_slots(service, job) if has_slots else slots[:1])
         for volume in local_volumes.volumes_of(service, slot, node=node)
     )
     return tuple(name for name in dict.fromkeys(found) if name not in left_out)
 
 
-def backup_job(of: Service, template: ServiceSpec, nodes: Iterable[str]) -> ServiceSpec:
+def _slots(service: Service, job: Service | None) -> Iterable[int]:
+    """Return the slots of `service`. If it is scaled to 0, only its backup job still knows them."""
+    slots = local_volumes.slots_of(service)
+    if job is None or service.spec.mode.replicated is None or defaults.replicas(service.spec):
+        return slots
+    mounts = local_volumes.volume_mounts(job.spec.task_template)
+    earlier = (local_volumes.slot_with(service, mount.source, _ANY_NODE) for mount in mounts)
+    return sorted({*slots, *filter(None, earlier)})
+
+
+def backup_job(
+    of: Service, template: ServiceSpec, nodes: Iterable[str], present: Service | None = None
+) -> ServiceSpec:
     """Return the spec of a job that runs on each of `nodes` when a backup of a service is due."""
     service = of.spec
     mounts = [
         Mount(type="volume", source=name, target=f"{VOLUMES}/{name}", read_only=True)
-        for name in volumes_of(of)
+        for name in volumes_of(of, present)
     ]
     taken = {
         labels.SCHEDULE: service.labels[labels.BACKUP],

@@ -31,7 +31,7 @@ from manager.local_volumes.move_checks import stack_notes
 from manager.local_volumes.prepared import Prepared, Progress
 from manager.local_volumes.volume_moves import VolumeMoves
 from manager.specs import local_volumes
-from manager.specs.backup_names import restore_name
+from manager.specs.backup_names import backup_name, restore_name
 from manager.specs.backup_template import template_of
 from manager.specs.node_release import LOCAL_VOLUMES, VOLUME_HOMES, check_managers, check_release
 from manager.store.store import Store, Tx, View
@@ -124,7 +124,7 @@ class Restores:
         if why := local_volumes.backup_obstacle(service):
             raise Conflict(f"service {name} cannot be restored: {why}")
         old, node = nodes_for(view, service, to, f"shoal volume restore {name} --to NODE")
-        volumes = volumes_of(service, node)
+        volumes = volumes_of(service, job_of(view, name, backup_name(name)), node)
         if not volumes:
             raise Conflict(
                 f"service {name} has no volumes with a name; there is nothing to restore"
