@@ -5,13 +5,13 @@ from collections.abc import Iterator
 
 from common.model.node import Node, NodeState
 from common.model.service import Service
-from common.model.task import Task
+from common.model.task import Task, TaskState
 from common.model.volume import VolumeRecord, is_path
 from manager.scheduler.nodeinfo import NodeInfo, spec_key
 from manager.scheduler.nodeset import NodeSet, is_ready
 from manager.scheduler.placement import place
 from manager.specs import constraint, defaults, local_volumes
-from manager.specs.local_volumes import HOME
+from manager.specs.local_volumes import HOME, Scope
 from manager.specs.task_dirty import constraints
 from manager.specs.unfit_nodes import lack_something
 from manager.store.view import Tx, View
@@ -37,8 +37,7 @@ def place_with_data(
     # Tasks that any node will do for are placed later and together, so twins would miss each other.
     if not (found or tracked or writers or homes.has_twin(tx, service, task)):
         last = _last_node(tx, nodes, task, now)
-        placed = place(nodes, [task], now, among=last)[0] if last else {}
-        return (placed[task.id], "") if placed else None
+        return _place_as_before(tx, nodes, service, task, last, now)
     reason, node_id = homes.waiting_reason(tx, found, task.spec), ""
     twins = {id: homes.second_writer_reason(*writer) for id, writer in writers.items()}
     if not reason and (at := next((f.node_id for f in found if f.node_id in twins), "")):
@@ -101,7 +100,9 @@ def _place_at_home(
     known = [location for location in found if location.node_id]
     wishes: list[list[NodeInfo]] = []
     if not known:
-        wishes = [_last_node(view, nodes, task, now)]
+        last = [info for info in _last_node(view, nodes, task, now) if info.id not in unfit]
+        if (result := _place_as_before(view, nodes, service, task, last, now)) is not None:
+            return result
         wishes += _with_sharers(view, nodes, service) if found else ()
     for wish in wishes:
         among = [info for info in wish if info.id not in unfit]
@@ -187,6 +188,33 @@ def _last_node(view: View, nodes: NodeSet, task: Task, now: dt.datetime) -> list
     last = _before(view, task)
     found = _infos(nodes, {last.node_id}) if last is not None and not last.leaving else []
     return [info for info in found if not info.failures(spec_key(task), now)]
+
+
+def _place_as_before(
+    view: View, nodes: NodeSet, service: Service, task: Task, last: list[NodeInfo], now: dt.datetime
+) -> tuple[str, str] | None:
+    """Place `task` on its `last` node, or let it wait for that. Return None if it may leave."""
+    if not last or (before := _before(view, task)) is None:
+        return None
+    placed, reason = place(nodes, [task], now, among=last)
+    if placed:
+        return placed[task.id], ""
+    if lack_something(reason) or obstacle(view, before.node_id, task.spec):
+        return None
+    # What the node lacks may be held by the task before this one. A spare node has no files.
+    is_there = before.status.state.on_node or nodes.has_task(before.id)
+    stops_first = task.desired_state is TaskState.READY or not before.desired_state.to_run
+    return ("", reason) if is_there and stops_first and _has_files(view, service, before) else None
+
+
+def _has_files(view: View, service: Service, task: Task) -> bool:
+    """Whether `task` writes files on its node that the next task there would find."""
+    return bool(local_volumes.paths_of(service, task.spec)) or any(
+        users.written(service, volume.name, task.slot, task.spec)
+        for volume in local_volumes.volumes_of(service, task.slot, task.spec)
+        if volume.is_plain and volume.scope is not Scope.TASK
+        if not records.is_mounted(view, volume.name, task.node_id)
+    )
 
 
 def _with_sharers(view: View, nodes: NodeSet, service: Service) -> Iterator[list[NodeInfo]]:
