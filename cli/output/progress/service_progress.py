@@ -98,6 +98,8 @@ class Watch:
             run = service["JobStatus"]["JobIteration"]
             tasks = [task for task in tasks if task.get("JobIteration") == run]
         hopeless = self.setbacks.look(service, tasks, self._clock(), around)
+        if hopeless is None and "GlobalJob" in service["Spec"]["Mode"]:
+            hopeless = _cut_short(tasks, nodes)
         now = self._of_job(service, tasks) if is_job else self._of_service(service, tasks, nodes)
         return now if now.over or hopeless is None else Progress(now.text, True, hopeless)
 
@@ -185,6 +187,25 @@ class Watch:
             text = f"service {state.replace('_', ' ')}{advice}: {message}"
             return UpdateFailed(text.rstrip(": "))
         return None
+
+
+def _cut_short(tasks: list[Task], nodes: list[Node]) -> TasksFailed | None:
+    """Return an error if the run of a global job lacks only nodes that get no new task."""
+    done = {task.get("NodeID") for task in tasks if task["Status"]["State"] == "complete"}
+    rest = [task for task in tasks if task.get("NodeID") not in done]
+    if not rest or any(task["DesiredState"] != "shutdown" for task in rest):
+        return None
+    left = {task.get("NodeID") for task in rest}
+    if any(
+        node["Status"]["State"] != "down" and node["Spec"].get("Availability") != "drain"
+        for node in nodes
+        if node["ID"] in left
+    ):
+        return None
+    return TasksFailed(
+        f"the job has not completed on {fmt.counted(len(left), 'node')} (down or drained); "
+        "see: shoal node ls"
+    )
 
 
 def _is_scaled_to_zero(service: Service) -> bool:

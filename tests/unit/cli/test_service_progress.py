@@ -86,3 +86,22 @@ def test_scaling_to_zero_waits_until_the_tasks_have_stopped(state: str) -> None:
     assert Watch().progress(stopped, [last], NODES) == Progress("waiting for 1 task to stop")
     assert Watch().progress(stopped, [last], [{"ID": "n", "Status": {"State": "down"}}]).over
     assert Watch().progress(stopped, [last | {"Status": {"State": "shutdown"}}], NODES).over
+
+
+@pytest.mark.parametrize(
+    ("state", "availability", "ends"),
+    [("down", "active", True), ("ready", "drain", True), ("ready", "active", False)],
+)
+def test_the_wait_for_a_global_job_ends_if_only_unavailable_nodes_are_left(
+    state: str, availability: str, ends: bool
+) -> None:
+    run = {"JobIteration": {"Index": 1}}
+    job = {"Spec": {"Mode": {"GlobalJob": {}}, "TaskTemplate": {}}, "JobStatus": run}
+    nodes = [
+        *NODES,
+        {"ID": "m", "Status": {"State": state}, "Spec": {"Availability": availability}},
+    ]
+    stopped = task("b") | run | {"NodeID": "m", "DesiredState": "shutdown"}
+    assert not Watch().progress(job, [task("a") | run, stopped], nodes).over
+    now = Watch().progress(job, [task("a", "complete") | run, stopped], nodes)
+    assert (now.over, "has not completed on 1 node" in str(now.failure)) == (ends, ends)
