@@ -15,7 +15,14 @@ from common.protocol.local_volumes import LocalVolume
 from manager.dry_run.planner import Planner
 from manager.local_volumes import move_plan, stored_changes
 from manager.local_volumes.changes import Change, Move
-from manager.specs.local_volumes import NamedVolume, Scope, paths_of, volume_mounts, volumes_of
+from manager.specs.local_volumes import (
+    NamedVolume,
+    Scope,
+    data_binds,
+    paths_of,
+    volume_mounts,
+    volumes_of,
+)
 from manager.store.view import Tx, View
 from manager.volume_rules import homes, records, users
 from manager.volume_rules.nodes import name_of, to_type, unmet
@@ -115,12 +122,17 @@ def staying_notes(
 
 
 def directory_notes(services: Iterable[Service], old: Node, new: Node) -> Iterator[str]:
-    """Yield a note for each writable bind mount whose files the services leave behind."""
+    """Yield a note for each bind mount whose files the services leave behind."""
     for service in services if old.id != new.id else ():
         for path in paths_of(service):
             yield (
                 f"{service.spec.name} starts without the files of {path.partition(':')[2]}, which "
                 f"stay on {name_of(old)}: bind mounts are not copied"
+            )
+        for mount in data_binds(service.spec.task_template, read_only=True):
+            yield (
+                f"{service.spec.name} needs {mount.source} on {name_of(new)}, too: bind mounts "
+                "are not copied"
             )
 
 

@@ -87,13 +87,13 @@ def most_tasks(service: Service) -> int:
     return (job.max_concurrent or 1) if job is not None else defaults.replicas(service.spec)
 
 
-def data_binds(spec: TaskSpec) -> Iterator[Mount]:
-    """Yield the bind mounts in which tasks may keep data. Their sources may be templates."""
+def data_binds(spec: TaskSpec, *, read_only: bool = False) -> Iterator[Mount]:
+    """Yield the bind mounts in which tasks may keep data, or read it. Sources may be templates."""
     for mount in spec.container_spec.mounts if spec.container_spec is not None else ():
         path = mount.source.rstrip("/")
         is_system = f"{path}/".startswith(_OF_THE_SYSTEM) and not path.startswith(_DOCKER_VOLUMES)
         is_data = not is_system and not path.endswith(".sock")
-        if mount.type == "bind" and not mount.read_only and is_data and path:
+        if mount.type == "bind" and mount.read_only == read_only and is_data and path:
             yield mount
 
 

@@ -23,6 +23,7 @@ from tests.unit.manager.local_volumes.test_lost_data import (
     start,
     warnings,
 )
+from tests.unit.manager.volume_backups.test_backups import HOURLY, backup_template
 
 CERTS = Mount(type="bind", source="/srv/certs", target="/certs")
 
@@ -185,3 +186,36 @@ async def test_services_that_may_not_share_a_directory_are_warned(disks, more, m
     web = await start_with(disks, "web", CERTS, *mounts, **more)
     assert ("may not share the files with worker" in warnings(disks, web)) == is_warned
     assert is_warned or set(disks.where(web)) == set(disks.where(worker))
+
+
+@pytest.mark.parametrize("labels", [{}, {"shoal.volumes": "per-node"}])
+async def test_an_update_takes_no_replica_to_a_spare_node(disks: Disks, labels) -> None:
+    db = await disks.create(replicas=2, labels=labels)
+    places = disks.where(db)
+    await disks.update(db, task={"placement": Placement(max_replicas=1)})
+    await disks.update(db)
+    assert disks.where(db) == places
+    await disks.node(places[1], state=NodeState.DOWN)
+    assert disks.where(db) == [places[0], other(*places)]
+
+
+async def test_a_stopped_service_has_all_its_slots_in_backups(disks: Disks) -> None:
+    await disks.world.services.create(backup_template(**{"shoal.backup.restore": "true"}))
+    db = await disks.create(
+        "db", "d-{{.Task.Slot}}", replicas=2, labels=HOURLY, constraints=["node.id==n1"]
+    )
+    before = disks.world.services.get("db-backup").spec
+    await disks.update(db, replicas=0)
+    await disks.update(db)
+    assert disks.world.services.get("db-backup").spec == before
+    assert [*(await disks.restores.prepare("db", "1", "")).change.names] == ["d-1", "d-2"]
+
+
+async def test_a_move_names_the_read_only_bind_mounts_that_the_new_node_needs(disks: Disks) -> None:
+    paths = ("/srv/db.conf", "/var/run/docker.sock")
+    binds = (Mount(type="bind", source=path, target=path, read_only=True) for path in paths)
+    container = ContainerSpec(image="db:1", mounts=(Mount(source="data", target="/d"), *binds))
+    db = await disks.world.create("db", container_spec=container)
+    await disks.rest()
+    [note] = [s for s in await disks.move("data", other(*disks.where(db))) if "bind mounts" in s]
+    assert note.startswith("db needs /srv/db.conf on ")
