@@ -101,6 +101,7 @@ class _Description(msgspec.Struct):
                 *worker.networks.warnings,
                 *worker.disk.warnings,
                 *self.proxy.warnings,
+                *worker.engine.warnings,
             ),
             network_configs=tuple(found.spec.name for found in worker.networks.configs.all()),
             tunnel_key=worker.networks.tunnel_key,

@@ -215,6 +215,11 @@ class Engine:
             recovery=self._recovery,
         )
 
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """Return warnings about background work that keeps failing."""
+        return (*self._recovery.failures.warnings, *self._monitors.failures.warnings)
+
     async def open(self) -> None:
         """Load the containers of an earlier daemon.
 

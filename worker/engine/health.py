@@ -23,6 +23,7 @@ from worker.background_tasks import BackgroundTasks
 from worker.engine.exec import Execs
 from worker.engine.model.container import Container, Probe
 from worker.engine.slots import Slots
+from worker.lasting_failures import LastingFailures
 
 _INTERVAL, _TIMEOUT, _RETRIES, _START_INTERVAL = 30 * SECOND, 30 * SECOND, 3, 5 * SECOND
 _QUICK_S = 1.0  # start interval if the user gave neither a start interval nor a start period
@@ -162,6 +163,7 @@ class Monitors:
         self._publish = publish
         self._slots = Slots(_SLOT_S)
         self.counts = CheckCounts()
+        self.failures = LastingFailures()
         self._tasks: dict[str, asyncio.Task[None]] = {}
 
     def begin(self, container: Container) -> None:
@@ -176,6 +178,7 @@ class Monitors:
         container.wake_waiters()
 
     def end(self, container: Container) -> None:
+        self.failures.clear(container.id)
         task = self._tasks.pop(container.id, None)
         if task is not None:
             task.cancel()
@@ -192,6 +195,7 @@ class Monitors:
                     times = timeout_factor(os.getloadavg()[0], os.cpu_count() or 1)
                     good = await self._probe(container, line, rules_.timeout * times, pauses)
                 if good is not None:
+                    self.failures.clear(container.id)
                     self.counts.ended += 1
                     self.counts.failed += not good
                     verdict.observe(loop.time() - begin, good, loop.time() - began)
@@ -214,6 +218,8 @@ class Monitors:
         except (Unavailable, OSError) as error:  # no shim or no descriptors, for example
             if container.state == "running":
                 _log.warning("cannot check the health of %s: %s", container.name, error)
+                text = f"cannot run the health check of container {container.name}"
+                self.failures.failed(text, error, container.id)
             return None
         except ShoalError as error:
             if container.state != "running":

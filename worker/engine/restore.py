@@ -22,6 +22,7 @@ from worker.engine.model.container_store import Disk
 from worker.engine.model.interfaces import Networks
 from worker.engine.network_connections import note_networks
 from worker.engine.slots import Slots
+from worker.lasting_failures import LastingFailures
 from worker.runtime.shim_client import ShimClient, ShimError
 
 _RETRY_S = 0.2
@@ -59,6 +60,7 @@ class Recovery:
         # Ids of containers whose removal has begun since the shim last sent its list.
         self._removed: set[str] = set()
         self._recovering = False
+        self.failures = LastingFailures()
         # Limits simultaneous starts, because hundreds of containers may start after a power cut.
         self._starts = Slots(_START_S)
         # The asyncio tasks that start containers together with the daemon, by container id.
@@ -142,6 +144,7 @@ class Recovery:
             await self._recover()
         finally:
             self._recovering = False
+            self.failures.clear()
 
     async def _recover(self) -> None:
         _log.warning("the container shim ended; starting another")
@@ -151,6 +154,8 @@ class Recovery:
                 await self._sync()
             except (Unavailable, ShimError) as error:
                 _log.error("%s", error)
+                text = "without the container shim, containers neither start nor are watched"
+                self.failures.failed(text, error)
                 await asyncio.sleep(_RETRY_S)
             else:
                 # The shim may have been lost since its last answer.

@@ -1,0 +1,31 @@
+"""Turns failures of repeated work into a warning of the node, but only if they last."""
+
+import asyncio
+
+from common.errors import describe
+
+LASTING_S = 60.0  # longer than a restart or an election
+_TEXT_MAX = 400
+
+
+class LastingFailures:
+    """The failures of one kind of work. `key` says for what it is done, such as a container."""
+
+    def __init__(self) -> None:
+        self.since: dict[str, float] = {}  # time of the first failure in a row, by key
+        self._lasting: dict[str, str] = {}
+
+    def failed(self, text: str, error: BaseException, key: str = "") -> None:
+        now = asyncio.get_running_loop().time()
+        if now - self.since.setdefault(key, now) >= LASTING_S:
+            self._lasting.setdefault(key, f"{text}: {describe(error)}"[:_TEXT_MAX])
+
+    def clear(self, key: str = "") -> None:
+        """Note that the work has succeeded, or is not needed any more."""
+        self.since.pop(key, None)
+        self._lasting.pop(key, None)
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """Only the oldest one, because each new description of the node needs a new session."""
+        return tuple(self._lasting.values())[:1]
