@@ -218,7 +218,11 @@ class Engine:
     @property
     def warnings(self) -> tuple[str, ...]:
         """Return warnings about background work that keeps failing."""
-        return (*self._recovery.failures.warnings, *self._monitors.failures.warnings)
+        return (
+            *self._recovery.failures.warnings,
+            *self._monitors.failures.warnings,
+            *self._forwarding.failures.warnings,
+        )
 
     async def open(self) -> None:
         """Load the containers of an earlier daemon.

@@ -28,12 +28,18 @@ _log = logging.getLogger(__name__)
 class Connection:
     """A connection to a log server, which is opened when it is needed.
 
-    `name` is the name of the container whose log is sent.
+    `name` is the name of the container whose log is sent. `report` gets the error of each attempt
+    that is repeated, and None at the end of a delivery.
     """
 
     def __init__(
-        self, endpoint: Endpoint, answer: Callable[[bytes], bytes] | None, name: str
+        self,
+        endpoint: Endpoint,
+        answer: Callable[[bytes], bytes] | None,
+        name: str,
+        report: Callable[[OSError | None], None] = lambda _: None,
     ) -> None:
+        self._report = report
         self._endpoint = endpoint
         self._answer = answer
         self._name = name
@@ -57,11 +63,13 @@ class Connection:
                 await self.close()
                 if error.errno == errno.EMSGSIZE:
                     _log.warning("log of %s: a line is too long for %s", self._name, self._endpoint)
-                    return
+                    break
+                self._report(error)
                 await self._wait_after(error)
             else:
                 self._sent()
-                return
+                break
+        self._report(None)
 
     async def _wait_after(self, error: OSError) -> None:
         if not self._is_away:

@@ -1,14 +1,23 @@
 """Tests that work which keeps failing is a warning of the node. The clock is simulated."""
 
 import asyncio
+from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
+import pytest
+
 from common.errors import Unavailable
+from common.model.base import ZERO_TIME
+from common.model.container import ContainerConfig, HostConfig, LogConfig
 from common.model.task import SECOND, HealthConfig
 from worker.background_tasks import BackgroundTasks
 from worker.engine.health import Monitors
+from worker.engine.logs.forwarder import Forwarder
+from worker.engine.logs.forwarding import Forwarding
+from worker.engine.model.container import Container, ContainerRecord, State
 from worker.engine.restore import Recovery
 from worker.lasting_failures import LASTING_S, LastingFailures
+from worker.logdrivers.connection import Connection
 
 
 async def warns_until_it_works(failures: LastingFailures, work: AsyncMock) -> None:
@@ -48,3 +57,32 @@ async def test_a_shim_that_cannot_start_is_a_warning() -> None:
     )
     recovery = Recovery(containers=[], shim=shim, **others)
     await asyncio.gather(recovery.after_loss(), warns_until_it_works(recovery.failures, shim.open))
+
+
+async def test_a_log_server_that_stays_down_is_a_warning(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def run(forwarder: Forwarder) -> None:
+        await forwarder._connection.deliver([b"line"])
+        await asyncio.Event().wait()
+
+    send, background = AsyncMock(side_effect=OSError("broken")), BackgroundTasks()
+    monkeypatch.setattr(Connection, "_send", send)
+    monkeypatch.setattr(Forwarder, "run", run)
+    host = HostConfig(log_config=LogConfig(type="syslog"))
+    record = ContainerRecord(
+        id="c1",
+        name="web",
+        created_at=ZERO_TIME,
+        image_id="i",
+        config=ContainerConfig(),
+        host_config=host,
+        path="sh",
+        args=(),
+    )
+    forwarding = Forwarding(
+        directory=lambda _: tmp_path, logs=Mock(), background=background, hostname="a"
+    )
+    forwarding.begin(Container(record, State(status="running")))
+    await warns_until_it_works(forwarding.failures, send)
+    await background.close()

@@ -10,7 +10,7 @@ import contextlib
 import datetime as dt
 import itertools
 import logging
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 import msgspec
@@ -53,14 +53,20 @@ class Forwarder:
     """Sends the log of one container. `directory` contains the log's files."""
 
     def __init__(
-        self, *, container: Container, directory: Path, logs: Logs, driver: Driver
+        self,
+        *,
+        container: Container,
+        directory: Path,
+        logs: Logs,
+        driver: Driver,
+        report: Callable[[OSError | None], None] = lambda _: None,
     ) -> None:
         self._container = container
         self._path = directory / NAME
         self._newest = directory / logfile.NAME
         self._logs = logs
         self._driver = driver
-        self._connection = Connection(driver.endpoint, driver.answer, container.name)
+        self._connection = Connection(driver.endpoint, driver.answer, container.name, report)
         self._reader = Reader(self._newest, _BATCH)
         self._cutter = Cutter()
         self._mark = self._saved = Mark()

@@ -16,6 +16,7 @@ from worker.background_tasks import BackgroundTasks
 from worker.engine.logs import options
 from worker.engine.logs.logs import Logs
 from worker.engine.model.container import Container
+from worker.lasting_failures import LastingFailures
 
 _LAST_S = 3.0  # maximum seconds for sending the last lines of a container before its removal
 _AGAIN_S = 30.0  # after the disk could not be read, try again after this many seconds
@@ -35,6 +36,7 @@ class Forwarding:
         self._logs = logs
         self._background = background
         self._hostname = hostname
+        self.failures = LastingFailures()
         self._tasks: dict[str, asyncio.Task[None]] = {}
 
     def begin(self, container: Container) -> None:
@@ -62,6 +64,13 @@ class Forwarding:
         from worker.logdrivers.driver import load
         from worker.logdrivers.message import Source
 
+        def report(error: OSError | None) -> None:
+            if error is None:
+                self.failures.clear(container.id)
+            else:
+                text = f"cannot send the log of container {container.name} to its log server"
+                self.failures.failed(text, error, container.id)
+
         try:
             while True:
                 record, log = container.record, container.host_config.log_config
@@ -80,7 +89,11 @@ class Forwarding:
                 directory, started_at = self._directory(container.id), container.started_at
                 try:
                     await Forwarder(
-                        container=container, directory=directory, logs=self._logs, driver=driver
+                        container=container,
+                        directory=directory,
+                        logs=self._logs,
+                        driver=driver,
+                        report=report,
                     ).run()
                 except OSError as error:
                     _log.warning("log of %s: cannot read new lines: %s", container.name, error)
@@ -94,3 +107,4 @@ class Forwarding:
                     return
         finally:
             del self._tasks[container.id]
+            self.failures.clear(container.id)
