@@ -65,6 +65,7 @@ def make_agent(
         sockets=handlers.sockets,
         is_backend=worker.networks.is_backend,
     )
+    description.task_warnings = executor.warnings
     task_db, boot_id = worker.agent_directory / "journal.db", worker.boot_id
     host = Host(describe=description.fresh, task_db=task_db, boot_id=boot_id, clock=clock, rng=rng)
     agent = Agent(membership, host, executor, handlers)
@@ -83,6 +84,7 @@ class _Description(msgspec.Struct):
     volumes: ClusterVolumes
     proxy: NodeProxy
     drivers: tuple[str, ...] = ("local",)
+    task_warnings: Callable[[], tuple[str, ...]] = tuple
 
     async def fresh(self) -> NodeDescription:
         self.drivers = await self.worker.engine.volumes.drivers()
@@ -102,6 +104,7 @@ class _Description(msgspec.Struct):
                 *worker.disk.warnings,
                 *self.proxy.warnings,
                 *worker.engine.warnings,
+                *self.task_warnings(),
             ),
             network_configs=tuple(found.spec.name for found in worker.networks.configs.all()),
             tunnel_key=worker.networks.tunnel_key,

@@ -41,6 +41,7 @@ from worker.engine.exec import ExecConfig, ExecFailed
 from worker.engine.logs import options
 from worker.engine.logs.logs import LogQuery
 from worker.engine.stdio import NullStdio, Pipes
+from worker.lasting_failures import LastingFailures
 from worker.proxy import container as proxy_container
 from worker.proxy import log_lines
 from worker.proxy.node_proxy import NodeProxy
@@ -185,6 +186,14 @@ class EngineExecutor:
         self._is_backend = is_backend
         self._containers: dict[str, str] | None = None  # task id -> container id
         self._proven: dict[str, object] = {}  # service id -> what last started or was tried here
+        self._failed_stops = LastingFailures()
+
+    def warnings(self) -> tuple[str, ...]:
+        """Return a warning if a container still runs after many attempts to stop it."""
+        for task_id in list(self._failed_stops.since):
+            if (container := self._find(task_id)) is None or not container.live:
+                self._failed_stops.clear(task_id)
+        return self._failed_stops.warnings
 
     def tasks(self) -> list[str]:
         self._containers = {
@@ -331,7 +340,11 @@ class EngineExecutor:
         is_balanced = task.networks_attachments or self._is_backend(task.id)
         if is_balanced and not task.desired_state.to_run and container and container.pid:
             await drain(container.pid, routed_ports.route_address(task), grace_s)
-        await self._engine.stop(self._must_find(task.id), timeout_s=grace_s)
+        try:
+            await self._engine.stop(self._must_find(task.id), timeout_s=grace_s)
+        except Exception as error:
+            self._failed_stops.failed(f"cannot stop task {task.id}", error, task.id)
+            raise
 
     async def remove(self, task_id: str) -> None:
         container = self._find(task_id)

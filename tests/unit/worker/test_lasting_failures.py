@@ -10,6 +10,8 @@ from common.errors import Unavailable
 from common.model.base import ZERO_TIME
 from common.model.container import ContainerConfig, HostConfig, LogConfig
 from common.model.task import SECOND, HealthConfig
+from tests.support import build
+from worker.agent.executor import EngineExecutor
 from worker.background_tasks import BackgroundTasks
 from worker.engine.health import Monitors
 from worker.engine.logs.forwarder import Forwarder
@@ -86,3 +88,18 @@ async def test_a_log_server_that_stays_down_is_a_warning(
     forwarding.begin(Container(record, State(status="running")))
     await warns_until_it_works(forwarding.failures, send)
     await background.close()
+
+
+async def test_a_task_that_cannot_be_stopped_is_a_warning_while_it_runs() -> None:
+    task = build.task()
+    found = Mock(task=task.id, live=True, pid=0)
+    stop = AsyncMock(side_effect=Unavailable("broken"))
+    engine = Mock(list=lambda all: [found], find=lambda _: found, stop=stop)
+    executor = EngineExecutor(engine, None, None, None, None, peers=None, proxy=None, sockets=None)
+    for count in (0, 1):
+        with pytest.raises(Unavailable):
+            await executor.stop(task)
+        await asyncio.sleep(LASTING_S + 1)
+        assert len(executor.warnings()) == count
+    found.live = False
+    assert not executor.warnings()
