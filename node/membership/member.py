@@ -192,7 +192,14 @@ class ClusterMembership:
     def warnings(self) -> tuple[str, ...]:
         paused = [self.paused.warning] if self.paused else []
         copies = self.copies.warnings if self.copies else ()
-        return *self.follower.warnings, *self.trust.warnings, *self.raft.warnings, *paused, *copies
+        return (
+            *self.follower.warnings,
+            *self.trust.warnings,
+            *self.raft.warnings,
+            *paused,
+            *copies,
+            *self.lock.failures.warnings,
+        )
 
     def _leader(self) -> str:
         return self._agent.leader if self._agent else ""

@@ -16,6 +16,7 @@ from common.waiting import at_most
 from manager.manager import Manager
 from manager.raft.keyring import Keyring, guard_of
 from node.membership.credentials.identity import CREDENTIALS
+from worker.lasting_failures import LastingFailures
 
 log = logging.getLogger(__name__)
 
@@ -29,6 +30,7 @@ class LockFollower:
     def __init__(self) -> None:
         self._applied = 0  # version of the cluster object that the keyring matches
         self._news = asyncio.Event()  # set and replaced when the keyring matches a new version
+        self.failures = LastingFailures()
 
     async def wait(self, version: int) -> None:
         """Wait until the keyring matches this `version` of the cluster object.
@@ -53,7 +55,10 @@ class LockFollower:
         """
         with manager.store.watch(kinds=frozenset({Cluster})) as watcher:
             while True:
-                await self._apply_with_retries(manager, keyring, renew)
+                try:
+                    await self._apply_with_retries(manager, keyring, renew)
+                finally:
+                    self.failures.clear()
                 await watcher.wait()
 
     async def _apply_with_retries(
@@ -71,6 +76,8 @@ class LockFollower:
                 log.warning(
                     "cannot apply the cluster's autolock setting yet", extra={"reason": reason}
                 )
+                text = "this manager cannot apply the autolock setting or unlock key"
+                self.failures.failed(text, error)
                 await asyncio.sleep(RETRY_S)
             else:
                 return

@@ -2,14 +2,16 @@
 
 import asyncio
 from pathlib import Path
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 
+from common.asyncio_tasks import cancel_and_wait
 from common.errors import Unavailable
 from common.model.base import ZERO_TIME
 from common.model.container import ContainerConfig, HostConfig, LogConfig
 from common.model.task import SECOND, HealthConfig
+from node.membership.credentials.autolock import LockFollower
 from tests.support import build
 from worker.agent.executor import EngineExecutor
 from worker.background_tasks import BackgroundTasks
@@ -103,3 +105,12 @@ async def test_a_task_that_cannot_be_stopped_is_a_warning_while_it_runs() -> Non
         assert len(executor.warnings()) == count
     found.live = False
     assert not executor.warnings()
+
+
+async def test_a_manager_that_cannot_lock_its_keys_is_a_warning() -> None:
+    lock, manager = LockFollower(), MagicMock()
+    manager.store.watch().__enter__().wait = asyncio.Event().wait
+    lock._follow = follow = AsyncMock(side_effect=OSError("broken"))
+    running = asyncio.get_running_loop().create_task(lock.run(manager, MagicMock(), AsyncMock()))
+    await warns_until_it_works(lock.failures, follow)
+    await cancel_and_wait(running)
