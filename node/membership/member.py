@@ -199,6 +199,7 @@ class ClusterMembership:
             *paused,
             *copies,
             *self.lock.failures.warnings,
+            *(self.manager.warnings if self.manager else ()),
         )
 
     def _leader(self) -> str:

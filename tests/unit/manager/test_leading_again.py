@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from common.errors import Conflict
-from manager.manager import BACKOFF_MAX_S, BACKOFF_MIN_S, Manager
+from manager.manager import BACKOFF_MAX_S, BACKOFF_MIN_S, FAILURES_S, Manager
 
 
 @pytest.mark.parametrize(
@@ -31,7 +31,11 @@ async def test_components_that_worked_for_long_start_again_soon(
         raise Conflict("there is no other manager")
 
     manager: Any = SimpleNamespace(_lead_once=lead_once, raft=SimpleNamespace(transfer=transfer))
+    manager._failed_at = []
     leading = loop.create_task(Manager._lead(manager, 1))
     await enough.wait()
     leading.cancel()
     assert starts[-1] - starts[-2] == pytest.approx(works_s + pause_s)
+    assert bool(Manager.warnings.fget(manager)) == (works_s == 0)
+    await asyncio.sleep(FAILURES_S)
+    assert not Manager.warnings.fget(manager)
