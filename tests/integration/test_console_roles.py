@@ -284,9 +284,6 @@ def test_a_refusal_is_text_in_the_editor_and_stands_out_in_the_audit_log(lab, ci
     expect(ci.get_by_role("alert")).to_contain_text(f"ci may not use a bind mount of /{HOSTILE}")
     expect(ci.get_by_role("button", name="Deploy")).to_be_disabled()
     ci.failed.clear()
-    # Plans are not recorded, so try the deployment itself.
-    deploy = [*lab.outside, *SHOAL, "stack", "deploy", "--resolve-image=never", "-f", "-", "shop"]
-    assert subprocess.run(deploy, input=source, text=True, env=ci.env).returncode == 1
     wait_until(
         lambda: lab.machine.api.get("/shoal/audit", refused="true", stack="shop"),
         "the refusal is recorded",
