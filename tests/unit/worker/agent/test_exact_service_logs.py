@@ -19,6 +19,7 @@ from common.ids import Ids
 from common.protocol.dispatcher import LogChunk, LogCredit, LogEnd, LogRequest
 from manager.dispatcher.requests.log_broker import LogRelay
 from manager.dispatcher.requests.table import Requests
+from tests.support import build
 from tests.support.seeds import for_seeds
 from tests.support.virtual_time import VirtualTimeLoop
 from tests.unit.worker.logdrivers.test_forwarding import RECORD
@@ -137,7 +138,7 @@ async def play(seed: int, directory: Path, troubles: str) -> None:
 
     async def client() -> None:
         request = LogRequest(request_id="", task_ids=(), follow=True, tail=tail)
-        tasks = [SimpleNamespace(id=task, node_id="n") for task in TASKS]
+        tasks = [msgspec.structs.replace(build.task(id=task), node_id="n") for task in TASKS]
         async with contextlib.aclosing(node.relay.read(request, tasks)) as lines:
             async for line in lines:
                 if not line.data.startswith(b"warning"):
