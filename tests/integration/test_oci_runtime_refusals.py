@@ -11,12 +11,12 @@ def test_processes_in_the_cgroup_of_a_new_container_survive(tool):  # noqa: F811
     first = tool.bundle("one", "sleep 100")
     assert tool("create", "-b", first, "one", **SILENT).returncode == 0
     assert tool("start", "one").returncode == 0
-    changes = {"linux__cgroupsPath": f"/{PARENT}/one", "process__args": []}
-    second = tool.bundle("two", "true", **changes)
-    done = tool("create", "-b", second, "two")
-    assert tool.state("one")["status"] == "running"
-    assert done.returncode == 1
-    assert "has processes already" in done.stderr
+    for name, args, error in (("two", [], "args is empty"), ("three", ["true"], "has processes")):
+        changes = {"linux__cgroupsPath": f"/{PARENT}/one", "process__args": args}
+        done = tool("create", "-b", tool.bundle(name, "true", **changes), name)
+        assert tool.state("one")["status"] == "running"
+        assert done.returncode == 1
+        assert error in done.stderr
 
 
 def test_exec_does_not_wait_for_a_paused_container(tool):  # noqa: F811
