@@ -132,6 +132,8 @@ def _is_by_product(
     ]
     if not isinstance(old, Service):
         return False
+    if new.pending_delete and proxy_service.is_proxy(old.spec):
+        return proxy_service.is_spare(after, old)
     if new.pending_delete:
         return old.spec == new.spec and any(one.pending_delete for one in own)
     templates = filter(None, (template_of(after, one) for one in own))

@@ -37,12 +37,13 @@ from common.model.task import Task
 from manager.access import shares
 from manager.access.judge import judge
 from manager.api import deployment_steps, service_warnings
-from manager.api.stacks import Outcome, Stacks
+from manager.api.stacks import Outcome, Stacks, remove_part
 from manager.audit.changes import record_changes
 from manager.deployments import contents, history, order, progress
 from manager.deployments.contents import Contents
 from manager.deployments.setbacks import Failure
 from manager.deployments.shown import ShownDeployment, shown
+from manager.routes import proxy_service
 from manager.specs.node_release import check_managers
 from manager.specs.stacks import of_stack
 from manager.store.change import PROVISIONAL
@@ -176,6 +177,7 @@ class Deployments:
     def _roll_back(self, tx: Tx, stack: str, request: RollbackRequest) -> _Begun:
         target = history.target(history.of(tx, stack), stack, request.to)
         spec = self.prepared(contents.for_rollback(tx, target))
+        _free_proxy_ports(tx, spec)
         asked = DeploymentRequest(
             message=request.message or target.message,
             request_id=request.request_id,
@@ -185,6 +187,7 @@ class Deployments:
 
     def _restore(self, tx: Tx, target: Deployment) -> Outcome:
         spec = self.prepared(contents.for_rollback(tx, target))
+        _free_proxy_ports(tx, spec)
         parts = self._stacks.write(tx, spec, prune=True)
         for service in of_stack(tx, target.stack, Service):
             deployment_steps.skip_run(tx, service)
@@ -321,6 +324,13 @@ def _check_turn(earlier: Sequence[Deployment], stack: str, after: int | None) ->
     raise Conflict(
         f"{what} since this one began, so nothing was changed; if yours should run, deploy again"
     )
+
+
+def _free_proxy_ports(tx: Tx, spec: StackSpec) -> None:
+    """Remove the proxy if a rollback to `spec` needs its ports, and nothing is lost with it."""
+    proxy = proxy_service.find(tx) if any(map(order.has_proxy_port, spec.services)) else None
+    if proxy is not None and proxy_service.is_spare(tx, proxy, leaving=spec.name):
+        remove_part(tx, proxy)
 
 
 def _copy(tx: Tx) -> Tx:

@@ -1,7 +1,8 @@
 """Connects routed services to the proxy's network, and describes the proxy's service.
 
 Both come with the first route, and stay until a user removes them. So settings that a user has
-made with `service update shoal-proxy` outlast the removal of a stack.
+made with `service update shoal-proxy` outlast the removal of a stack. A rollback that needs the
+ports removes only a proxy without such settings.
 """
 
 from msgspec.structs import replace
@@ -26,7 +27,8 @@ from common.model.task import (
     RestartPolicy,
     TaskSpec,
 )
-from manager.specs import defaults
+from manager.routes.listing import all_routes
+from manager.specs import defaults, revisions
 from manager.specs.node_release import ROUTES, check_managers, check_release
 from manager.store.view import Tx, View
 
@@ -66,6 +68,12 @@ def is_proxy(spec: ServiceSpec) -> bool:
 def find(view: View) -> Service | None:
     """Return the proxy's service, or None."""
     return next((one for one in view.find(Service, name=routes.PROXY) if is_proxy(one.spec)), None)
+
+
+def is_spare(view: View, proxy: Service, leaving: str | None = None) -> bool:
+    """Whether `proxy` has no user's settings, and no routes but those of the stack `leaving`."""
+    is_as_created = revisions.since_last_change(proxy)[0].number == 1
+    return is_as_created and all(route.stack == leaving for route in all_routes(view))
 
 
 def networks(tx: Tx, spec: ServiceSpec, wanted: Networks, old: Service | None) -> Networks:

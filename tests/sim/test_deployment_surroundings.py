@@ -1,0 +1,56 @@
+"""Tests what deployments need beside their specs: the proxy's ports, logins, and named objects."""
+
+import pytest
+from msgspec.structs import replace
+
+from common.errors import Conflict
+from common.model.access import AccessRole, Caller
+from common.model.caller import acting_as
+from common.model.cluster import Cluster
+from common.model.extension_labels import ROUTE, ROUTE_TRUSTED
+from common.model.routes import PROXY
+from common.model.service import EndpointSpec
+from common.model.task import PortConfig
+from common.version import VERSION
+from manager.routes import proxy_service
+from tests.sim import test_deployments
+from tests.sim.test_deployments import service, site, stack
+from tests.support import build
+
+cluster = test_deployments.cluster
+CI = Caller(name="ci", via="access", role=AccessRole.DEPLOY, stacks=("s",))
+
+
+@pytest.fixture(autouse=True)
+async def _newest_release(cluster):
+    await cluster.put(replace(cluster.store.view().find(Cluster)[0], release=VERSION))
+
+
+@pytest.mark.parametrize("mode", ["ingress", "host"])
+@pytest.mark.parametrize("caller", [None, CI])
+async def test_a_rollback_takes_port_80_back_from_the_proxy(cluster, caller, mode):
+    port = PortConfig(target_port=80, published_port=80, publish_mode=mode)
+    nginx = replace(service("nginx", 1), endpoint_spec=EndpointSpec(ports=(port,)))
+    with acting_as(caller):
+        await cluster.deploy(replace(stack(1), services=(*stack(1).services, nginx)))
+        await cluster.deploy(site(2, web="a.test"), rollback_on_failure=True)
+        assert (await cluster.roll_back()).state == "succeeded"
+    assert proxy_service.find(cluster.store.view()) is None
+    assert (await cluster.roll_back(to=2)).state == "succeeded"
+    assert proxy_service.find(cluster.store.view()) is not None
+
+
+@pytest.mark.parametrize("has_settings", [False, True])
+async def test_a_rollback_leaves_a_proxy_with_other_routes_or_settings(cluster, has_settings):
+    await cluster.deploy(site(1, web=""))
+    await cluster.deploy(site(2, web="a.test"))
+    services = cluster.api.services
+    proxy = services.get(PROXY)
+    if has_settings:
+        spec = replace(proxy.spec, labels={ROUTE_TRUSTED: "192.0.2.0/24"})
+        await services.update(PROXY, proxy.version.index, spec)
+    else:
+        await services.create(build.service("blog", labels={ROUTE: "b.test:80"}).spec)
+    with pytest.raises(Conflict, match="first remove all routes"):
+        await cluster.roll_back()
+    assert services.get(PROXY).id == proxy.id
