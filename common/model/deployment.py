@@ -27,7 +27,8 @@ class Step(Model, frozen=True, kw_only=True):
     service_id: str = ""
     revision: int = 0
     before: int = 0  # number of the deployment that the service ran before; 0: not known
-    auth: RegistryAuth | None = None  # for pulling its image; only while the service is held
+    # For pulling its image: while the service is held, and after the end for a rollback
+    auth: RegistryAuth | None = None
     # The last progress, written when the deployment ends
     status: str = ""
     is_ready: bool = False

@@ -44,6 +44,7 @@ from manager.deployments.contents import Contents
 from manager.deployments.setbacks import Failure
 from manager.deployments.shown import ShownDeployment, shown
 from manager.routes import proxy_service
+from manager.specs import pull_credentials
 from manager.specs.node_release import check_managers
 from manager.specs.stacks import of_stack
 from manager.store.change import PROVISIONAL
@@ -399,9 +400,13 @@ def _with_contents(view: View, deployment: Deployment, wish: Contents) -> Deploy
 def _end(
     tx: Tx, deployment: Deployment, state: str, failure: Failure, now: dt.datetime
 ) -> Deployment:
+    specs = {spec.name: spec.task_template for spec in contents.of(deployment).stack.services}
+
     def ended(step: Step) -> Step:
         found = progress.of_step(tx, step, now)
-        return replace(step, status=found.text, is_ready=found.is_ready, auth=None)
+        service = tx.get(Service, step.service_id)
+        auth = pull_credentials.found(service, specs[step.name]) if service else None
+        return replace(step, status=found.text, is_ready=found.is_ready, auth=auth)
 
     return tx.put(
         replace(

@@ -15,6 +15,7 @@ from common.errors import Conflict
 from common.model import routes
 from common.model.base import Model, to_builtins
 from common.model.deployment import Deployment
+from common.model.image import RegistryAuth
 from common.model.network import Network
 from common.model.secret import Config, Secret
 from common.model.service import ReplicatedService, Service, ServiceMode, ServiceSpec
@@ -110,22 +111,30 @@ def for_rollback(view: View, deployment: Deployment) -> StackSpec:
             "deploy that version's files again instead"
         )
 
-    # A removed service has lost its login, but another one may use the same repository.
-    present = {one.spec.name: one for one in of_stack(view, stack.name, Service)}
-    credentials = {
-        spec.name: auth
-        for spec in stack.services
-        if spec.name not in present
-        for other in present.values()
-        if (auth := pull_credentials.found(other, spec.task_template)) is not None
-    }
     return replace(
         stack,
-        credentials=credentials,
+        credentials=_lost_logins(view, stack),
         services=tuple(map(_without_scale, stack.services)),
         secrets=tuple(replace(one, data=data(Secret, one.name)) for one in stack.secrets),
         configs=tuple(replace(one, data=data(Config, one.name)) for one in stack.configs),
     )
+
+
+def _lost_logins(view: View, stack: StackSpec) -> dict[str, RegistryAuth]:
+    """Return for each removed service of `stack` the stack's latest login for its repository."""
+    present = {one.spec.name: one for one in of_stack(view, stack.name, Service)}
+    removed = {name: one for name, one in _repositories(stack).items() if name not in present}
+    logins: dict[str, RegistryAuth] = {}
+    for deployment in sorted(view.find(Deployment, stack=stack.name), key=lambda one: one.number):
+        if removed and any(step.auth for step in deployment.steps):
+            repositories = _repositories(of(deployment).stack)
+            logins |= {repositories[step.name]: step.auth for step in deployment.steps if step.auth}
+    logins |= {one.repository: one.auth for other in present.values() for one in other.credentials}
+    return {name: logins[one] for name, one in removed.items() if one in logins}
+
+
+def _repositories(stack: StackSpec) -> dict[str, str]:
+    return {one.name: pull_credentials.repository_of(one.task_template) for one in stack.services}
 
 
 def with_asked_scale(copy: StackSpec, asked: StackSpec) -> StackSpec:

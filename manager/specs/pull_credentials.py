@@ -27,7 +27,7 @@ def found(service: Service, spec: TaskSpec) -> RegistryAuth | None:
     """
     if not service.credentials:
         return None
-    repository = _repository(spec)
+    repository = repository_of(spec)
     return next((one.auth for one in service.credentials if one.repository == repository), None)
 
 
@@ -36,7 +36,7 @@ def given(service: Service, auth: RegistryAuth) -> Service:
 
     Empty credentials remove the existing ones.
     """
-    repository = _repository(service.spec.task_template)
+    repository = repository_of(service.spec.task_template)
     rest = tuple(one for one in service.credentials if one.repository != repository)
     new = (
         () if auth.empty or not repository else (PullCredentials(repository=repository, auth=auth),)
@@ -64,13 +64,13 @@ def taken_over(service: Service, before: Service, source: str, *, may_move: bool
         return service
     assert spec is not None
     auth = found(before, spec.task_template)
-    scope = _host if may_move else _repository
+    scope = _host if may_move else repository_of
     if auth is None or scope(spec.task_template) != scope(service.spec.task_template):
         return service
     return given(service, auth)
 
 
-def _repository(spec: TaskSpec) -> str:
+def repository_of(spec: TaskSpec) -> str:
     if spec.container_spec is not None:
         with contextlib.suppress(Invalid):
             return parse(spec.container_spec.image).repository
@@ -78,4 +78,4 @@ def _repository(spec: TaskSpec) -> str:
 
 
 def _host(spec: TaskSpec) -> str:
-    return _repository(spec).partition("/")[0]
+    return repository_of(spec).partition("/")[0]

@@ -8,6 +8,7 @@ from common.model.access import AccessRole, Caller
 from common.model.caller import acting_as
 from common.model.cluster import Cluster
 from common.model.extension_labels import ROUTE, ROUTE_TRUSTED
+from common.model.image import RegistryAuth
 from common.model.routes import PROXY
 from common.model.service import EndpointSpec
 from common.model.task import PortConfig
@@ -54,3 +55,13 @@ async def test_a_rollback_leaves_a_proxy_with_other_routes_or_settings(cluster, 
     with pytest.raises(Conflict, match="first remove all routes"):
         await cluster.roll_back()
     assert services.get(PROXY).id == proxy.id
+
+
+async def test_a_removed_service_comes_back_with_the_last_login_for_its_repository(cluster):
+    for version, image in enumerate(("mail", "mail", "other.test/mail"), 1):
+        specs = (*stack(version).services, replace(service(image, version), name="s_mail"))
+        logins = {"s_mail": RegistryAuth(username="ci", password=str(version))}
+        await cluster.deploy(replace(stack(version), services=specs, credentials=logins))
+    await cluster.deploy(stack(4))
+    await cluster.roll_back(to=1)
+    assert [one.auth.password for one in cluster.api.services.get("s_mail").credentials] == ["2"]
