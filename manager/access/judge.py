@@ -22,7 +22,7 @@ from common.model.service import Service, ServiceSpec
 from common.model.stack import Stack
 from common.model.task import ContainerSpec, Task
 from common.model.volume import VolumeHome, VolumeRecord
-from manager.access import allow_list, late_names
+from manager.access import allow_list, held_names, late_names
 from manager.access.late_names import LateName
 from manager.access.ownership import refusal, stack_of
 from manager.access.references import References
@@ -31,7 +31,7 @@ from manager.specs.backup_names import backup_name, restore_name
 from manager.specs.backup_template import template_of
 from manager.specs.local_volumes import volume_mounts
 from manager.specs.sight import sees
-from manager.specs.stacks import living
+from manager.specs.stacks import Part, is_leaving, living
 from manager.specs.task_dirty import chosen_spec
 from manager.store.change import Event
 from manager.store.view import View
@@ -44,6 +44,7 @@ def judge(before: View, after: View, events: Iterable[Event], caller: Caller) ->
     """Raise Forbidden or Hidden unless `caller` may turn `before` into `after` by `events`."""
     references = References(before, after, caller)
     names: set[str] = set()  # of the changed services and secrets
+    held = set(held_names.beyond(after, caller))
     # An object can be written several times. Only its first and its last state count.
     for kind, id in dict.fromkeys((type(event.object), event.object.id) for event in events):
         old, new = before.get(kind, id), after.get(kind, id)
@@ -56,6 +57,7 @@ def judge(before: View, after: View, events: Iterable[Event], caller: Caller) ->
             _check_is_new_run(old, new, caller)
         if new is not None:
             _check_content(references, old, new, caller)
+            _check_is_not_held(held, old, new, caller)
         if isinstance(old, Service) and isinstance(new, Service):
             _check_succession(references, after, old, new, caller)
         names |= {one.spec.name.lower() for one in (old, new) if isinstance(one, Service | Secret)}
@@ -195,6 +197,19 @@ def _check_content(references: References, old: Object | None, new: Object, call
         # Also for new labels, by which a driver may choose what it returns.
         for found in allow_list.beyond_file(new.spec):
             raise refusal(caller, f"use {found} for {what} {name}")
+
+
+def _check_is_not_held(
+    held: set[held_names.Name], old: Object | None, new: Object, caller: Caller
+) -> None:
+    """Raise Forbidden if `new` gives one of the `held` names another meaning."""
+    if not isinstance(new, Part) or is_leaving(new):
+        return
+    is_same = isinstance(old, Part) and not is_leaving(old) and old.spec == new.spec
+    if not is_same and (type(new), new.spec.name.lower()) in held:
+        what = f"write {type(new).__name__.lower()} {new.spec.name}"
+        remedy = "try again when that has ended"
+        raise refusal(caller, f"{what} while somebody else's deployment needs it", remedy)
 
 
 def _check_succession(

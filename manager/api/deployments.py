@@ -137,7 +137,7 @@ class Deployments:
 
     def plan(self, tx: Tx, spec: StackSpec, *, prune: bool) -> Outcome:
         """Make all changes of a deployment at once, for a dry run."""
-        parts = self._stacks.write(tx, spec, prune=prune)
+        parts = self._rehearse(tx, spec, prune=prune)
         if any(part.action != "keep" for part in parts):
             for part in parts:
                 if (part.kind, part.action) == ("service", "keep"):
@@ -189,10 +189,17 @@ class Deployments:
     def _restore(self, tx: Tx, target: Deployment) -> Outcome:
         spec = self.prepared(contents.for_rollback(tx, target))
         _free_proxy_ports(tx, spec)
-        parts = self._stacks.write(tx, spec, prune=True)
+        parts = self._rehearse(tx, spec, prune=True)
         for service in of_stack(tx, target.stack, Service):
             deployment_steps.skip_run(tx, service)
         return parts
+
+    def _rehearse(self, copy: Tx, spec: StackSpec, *, prune: bool) -> Outcome:
+        """Write a whole stack to a copy of the store, in place of its running deployment."""
+        for one in copy.find(Deployment, stack=spec.name):
+            if one.state == RUNNING:
+                copy.put(replace(one, state=OVERTAKEN))
+        return self._stacks.write(copy, spec, prune=prune)
 
     def _begin(
         self, tx: Tx, spec: StackSpec, request: DeploymentRequest, rollback_to: int = 0
@@ -201,7 +208,7 @@ class Deployments:
         # Before the rehearsal, which has to keep the secrets and configs for a rollback, too.
         earlier = history.of(tx, name) or self._as_found(tx, name, now)
         wanted = _copy(tx)
-        parts = self._stacks.write(wanted, spec, prune=request.prune)
+        parts = self._rehearse(wanted, spec, prune=request.prune)
         if (caller := restricted_caller()) is not None:
             shares.check(tx, wanted, wanted.events, caller)
         _judge(tx, wanted)

@@ -3,13 +3,14 @@
 import pytest
 from msgspec.structs import replace
 
-from common.errors import Conflict
+from common.errors import Conflict, Forbidden
 from common.model.access import AccessRole, Caller
 from common.model.caller import acting_as
 from common.model.cluster import Cluster
-from common.model.extension_labels import ROUTE, ROUTE_TRUSTED
+from common.model.extension_labels import ROUTE, ROUTE_PASSWORD, ROUTE_TRUSTED, STACK
 from common.model.image import RegistryAuth
 from common.model.routes import PROXY
+from common.model.secret import SecretSpec
 from common.model.service import EndpointSpec
 from common.model.task import PortConfig
 from common.version import VERSION
@@ -65,3 +66,25 @@ async def test_a_removed_service_comes_back_with_the_last_login_for_its_reposito
     await cluster.deploy(stack(4))
     await cluster.roll_back(to=1)
     assert [one.auth.password for one in cluster.api.services.get("s_mail").credentials] == ["2"]
+
+
+async def test_a_role_cannot_replace_what_a_held_service_of_an_admin_will_get(cluster):
+    secrets, (db, migrate, web) = cluster.api.secrets, stack(2).services
+    await cluster.deploy(stack(1))
+    await secrets.create(SecretSpec(name="login", data=b"a:b"))
+    web = replace(web, labels=web.labels | {ROUTE: "a.test:80", ROUTE_PASSWORD: "login"})
+    await cluster.leader.kill()
+    await cluster.start(replace(stack(2), services=(db, migrate, web)))
+    own = SecretSpec(data=b"c:d", labels={STACK: "s"})
+    with acting_as(CI):
+        with pytest.raises(Forbidden, match="secret s_key"):
+            await secrets.renew("s_key", own)
+        with pytest.raises(Forbidden, match="secret s_login"):
+            await secrets.create(replace(own, name="s_login"))
+        await secrets.create(replace(own, name="s_other"))
+        # Its own deployment ends that of the admin.
+        spec = cluster.deployments.prepared(stack(3))
+        await cluster.api.planner.plan(lambda tx: cluster.deployments.plan(tx, spec, prune=True))
+        await cluster.start(stack(3))
+        await secrets.renew("s_key", own)
+    cluster.leader.start()
