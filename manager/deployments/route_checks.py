@@ -6,11 +6,11 @@ from common.model import routes
 from manager.routes.listing import all_routes
 from manager.routes.status import RouteStatus, statuses, tried
 from manager.store.store import Store
-from manager.store.view import View
 
 WAIT_S = 60.0  # without a health check, a task runs before its program listens
 SILENCE_S = 10.0  # no answer at all is no error: the leader may not be able to reach a proxy
 PAUSE_S = 0.25
+_SCHEMES = ("http", "https")
 _REFUSALS = (routes.NO_TASK, routes.NO_ROUTE)
 
 
@@ -47,20 +47,16 @@ class RouteChecks:
 
     async def _check(self, id: str, stack: str) -> None:
         clock = asyncio.get_running_loop().time
-        start, answers = clock(), dict[tuple[str, int], str]()
+        start, answers = clock(), dict[str, str]()  # by the route's name
         while id in self._errors:
             view = self._store.view()
-            # If a port has answered for one route, it does for all.
-            left = [one for one in _ports(view, stack) if not _works(answers, one)]
+            own = statuses(view, (one for one in all_routes(view) if one.stack == stack))
+            left = _unproven(own, answers)
             for one in await tried(view, left, self._own_id) if left else ():
                 if one.answer:
-                    answers[one.service_id, one.port] = one.answer
-            left = [one for one in left if not _works(answers, one)]
-            failed = [
-                one
-                for one in left
-                if not one.proxies or answers.get((one.service_id, one.port)) in _REFUSALS
-            ]
+                    answers[one.name] = one.answer
+            left = _unproven(own, answers)
+            failed = [one for one in left if not one.proxies or answers.get(one.name) in _REFUSALS]
             if not left or clock() - start >= (WAIT_S if failed else SILENCE_S):
                 if id in self._errors:
                     self._errors[id] = _reason(answers, failed[0]) if failed else ""
@@ -68,21 +64,25 @@ class RouteChecks:
             await asyncio.sleep(PAUSE_S)
 
 
-def _ports(view: View, stack: str) -> list[RouteStatus]:
-    """Return one route for each port of the stack's services that have tasks."""
-    own = {(one.service.id, one.port): one for one in all_routes(view)[::-1] if one.stack == stack}
-    return [one for one in statuses(view, own.values()) if one.tasks]
+def _unproven(own: list[RouteStatus], answers: dict[str, str]) -> list[RouteStatus]:
+    """Return the routes with tasks that are not known to work.
+
+    The proxy has to know each name. But if a port has answered for one route, it does for all.
+    """
+    working = {(one.service_id, one.port) for one in own if answers.get(one.name) in _SCHEMES}
+    known = {name for name, answer in answers.items() if answer != routes.NO_ROUTE}
+    return [
+        one
+        for one in own
+        if one.tasks and not (one.name in known and (one.service_id, one.port) in working)
+    ]
 
 
-def _works(answers: dict[tuple[str, int], str], route: RouteStatus) -> bool:
-    return answers.get((route.service_id, route.port)) in ("http", "https")
-
-
-def _reason(answers: dict[tuple[str, int], str], route: RouteStatus) -> str:
+def _reason(answers: dict[str, str], route: RouteStatus) -> str:
     why = f"the proxy cannot connect to port {route.port} of the tasks"
     about = route.service
     if not route.proxies:
         why, about = "no proxy runs", routes.PROXY
-    elif answers[route.service_id, route.port] == routes.NO_ROUTE:
+    elif answers[route.name] == routes.NO_ROUTE:
         why = "the proxy has not loaded it"
     return f"route {route.name} does not answer: {why}; see: shoal why {about}"

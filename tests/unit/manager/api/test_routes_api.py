@@ -313,3 +313,24 @@ async def test_a_route_that_the_proxy_lacks_fails_a_deployment(world: World, mon
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(checks.run(), route_checks.WAIT_S + 1)
     assert "the proxy has not loaded it" in checks.error("id", "")
+
+
+@pytest.mark.parametrize(("second", "fails"), [("no-route", True), ("no-task", False)])
+async def test_a_deployment_tries_each_name_of_a_port(
+    world: World, monkeypatch, second: str, fails: bool
+) -> None:
+    await world.api.services.create(routed("web", "a.test:80,b.test:80"))
+
+    def running(view, found):
+        return [replace(one, proxies=1, tasks=1) for one in statuses(view, found)]
+
+    async def tried(view, found, own_id):
+        return [replace(one, answer=second if one.host == "b.test" else "http") for one in found]
+
+    monkeypatch.setattr(route_checks, "statuses", running)
+    monkeypatch.setattr(route_checks, "tried", tried)
+    checks = route_checks.RouteChecks(world.store, "")
+    assert checks.error("id", "") is None
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(checks.run(), route_checks.WAIT_S + 1)
+    assert checks.error("id", "").startswith("route b.test does not answer") == fails
