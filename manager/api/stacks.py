@@ -363,7 +363,9 @@ def remove_part(tx: Tx, part: Part) -> None:
             tx.put(replace(part, pending_delete=True))
         case Secret() | Config():
             _check_unused(tx, part)
+            routed = route_checks.users_of(tx, part) if isinstance(part, Secret) else []
             secret_versions.retire(tx, part)
+            route_checks.check(tx, routed)  # their labels mean an external secret now
 
 
 def _check_unused(view: View, part: Network | Secret | Config) -> None:
@@ -376,7 +378,8 @@ def _check_unused(view: View, part: Network | Secret | Config) -> None:
     else:
         found = secret_versions.users_of(view, part)
     if isinstance(part, Secret):
-        found += route_checks.users_of(view, part)
+        routed = route_checks.users_of(view, part)
+        found += [one for one in routed if not route_checks.has_fallback(view, one, part)]
     users = [
         sight.named(service)
         for service in found

@@ -274,6 +274,16 @@ def check_removal(view: View, service: Service) -> None:
             )
 
 
+def has_fallback(view: View, service: Service, secret: Secret) -> bool:
+    """Whether the route labels that mean `secret`, STACK_NAME, would mean NAME without it."""
+    found = extensions.parse_stored(service.spec)
+    return all(
+        any(one.id != secret.id and sight.sees(one) for one in view.find(Secret, name=name.lower()))
+        for name in (found.cert, found.password)
+        if named_secret(view, service, name) == secret
+    )
+
+
 def users_of(view: View, secret: Secret) -> list[Service]:
     """Return the services that have `secret` as the certificate or password of their routes."""
     return [

@@ -334,3 +334,18 @@ async def test_a_deployment_tries_each_name_of_a_port(
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(checks.run(), route_checks.WAIT_S + 1)
     assert checks.error("id", "").startswith("route b.test does not answer") == fails
+
+
+@pytest.mark.parametrize("option", ["password", "cert"])
+async def test_the_secret_of_a_route_can_become_external(world: World, option: str) -> None:
+    stacks, secrets, data = world.api.stacks, world.api.secrets, {"cert": GOOD}.get(option, b"a:b")
+    web = with_options("s_web", "www.a.test:80", **{option: "key"})
+    without = StackSpec(name="s", services=(web,))
+    await stacks.deploy(replace(without, secrets=(SecretSpec(name="s_key", data=data),)))
+    with pytest.raises(Conflict, match="s_key is in use by service s_web"):
+        await stacks.deploy(without)
+    await secrets.create(SecretSpec(name="key", data=b"x"))
+    with pytest.raises(Invalid, match="secret key is unusable"):
+        await stacks.deploy(without)
+    await secrets.renew("key", SecretSpec(data=data))
+    assert [one.name for one in await stacks.deploy(without) if one.action == "remove"] == ["s_key"]
