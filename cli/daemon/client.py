@@ -87,7 +87,8 @@ class Client:
         Raises ApiError if the daemon refuses, and another CliError if it does not answer. If the
         connection ends before the whole response has arrived, raises OSError or HttpError.
         """
-        return self.call("GET", path, query=query)
+        # For `size`, the daemon first walks through all files.
+        return self.call("GET", path, query=query, patient=bool(query.get("size")))
 
     def post(self, path: str, body: object = None, headers: Any = None, **query: object) -> Any:
         return self.call("POST", path, body=body, query=query, headers=headers)

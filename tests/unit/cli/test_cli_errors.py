@@ -267,3 +267,12 @@ def test_a_rollback_refuses_changes_that_it_would_drop(
     monkeypatch.setattr(Client, "call", lambda *_, **__: found)
     line = f"-H unix:///none service update -d --rollback {words} web"
     assert CliRunner().invoke(shoal, line).exit_code == code
+
+
+@pytest.mark.parametrize("line", ["ps", "inspect c", "container inspect c"])
+@pytest.mark.parametrize("flags", [(), ("--size",)])
+def test_measuring_sizes_has_no_time_limit(monkeypatch, line, flags) -> None:
+    asked = []
+    monkeypatch.setattr(Client, "call", lambda *_, patient=False, **__: asked.append(patient) or [])
+    CliRunner().invoke(shoal, ["-H", "unix:///none", *line.split(), *flags])
+    assert asked == [bool(flags)]
