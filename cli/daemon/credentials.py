@@ -21,6 +21,10 @@ from common.errors import Invalid
 _HELPER_S = 30.0
 
 
+class _NoHelper(CliError):
+    """A credential helper is missing, or does not answer."""
+
+
 def credentials(reference: str) -> dict[str, str]:
     """Return the header with the login for an image's registry, or {} without a login.
 
@@ -40,7 +44,11 @@ def kept_login(reference: str) -> dict[str, str]:
         host = parse(reference).host
     except Invalid:
         return {}  # the daemon reports the invalid name
-    found = _found(host)
+    try:
+        found = _found(host)
+    except _NoHelper as error:  # a public image needs no login
+        click.echo(f"Warning: {error}", err=True)
+        return {}
     return found | {"serveraddress": server_key(host)} if found else {}
 
 
@@ -51,9 +59,12 @@ def every_login() -> dict[str, str]:
     """
     config = _read()
     servers = {*config.get("auths", {}), *config.get("credHelpers", {})}
-    if store := config.get("credsStore"):
-        servers |= set(json.loads(_ask(store, "list", "") or "{}"))
     found, errors = {}, set()
+    if store := config.get("credsStore"):
+        try:
+            servers |= set(json.loads(_ask(store, "list", "") or "{}"))
+        except _NoHelper as error:
+            errors.add(str(error))
     for server in servers:
         try:
             if login := _found(registry_of(server)):
@@ -156,7 +167,7 @@ def _ask(helper: str, verb: str, text: str) -> str:
             check=False,
         )
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise CliError(
+        raise _NoHelper(
             f"cannot run {program}, which stores credentials: {error}; install it, or remove "
             f"{helper!r} from {_file()}"
         ) from error

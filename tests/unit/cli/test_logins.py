@@ -179,3 +179,14 @@ def test_files_written_by_hand_work_as_in_docker(tmp_path, monkeypatch, text, pa
     (tmp_path / "config.json").write_text(text)
     monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
     assert sent("r.io/x").get("password") == password
+
+
+def test_a_missing_store_stops_only_login_and_logout(tmp_path, monkeypatch, capsys) -> None:
+    (tmp_path / "config.json").write_text('{"credsStore": "gone"}')
+    monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
+    assert sent("nginx") == {}
+    assert "Warning: cannot run docker-credential-gone" in capsys.readouterr().err
+    assert base64.urlsafe_b64decode(every_login()["X-Registry-Config"]) == b"{}"
+    with pytest.raises(CliError, match="cannot run"):
+        keep_login("r.io", "me", "word", None)
+    assert "cannot run" in str(CliRunner().invoke(logout, ["r.io"]).exception)
