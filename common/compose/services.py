@@ -22,7 +22,6 @@ _ON_A_NODE = "remove it, or run the container on one node with `shoal run`"
 _PULLED = "a deployment takes the image that the tag names then"
 # Keys that are ignored with a note, as `docker stack deploy` does.
 _LEFT_OUT = {
-    "container_name": "the cluster names containers, as there may be several",
     "shm_size": "to have it, mount a tmpfs with a size on /dev/shm, under volumes:",
     "external_links": "put both services on one external network",
     "mac_address": "the cluster gives addresses",
@@ -84,6 +83,9 @@ def service(
     # Nodes always pull missing images, so these values need no action.
     if section.text("pull_policy") not in ("", "missing", "if_not_present"):
         section.note("pull_policy", f"is left out: {_PULLED}")
+    if section.text("container_name"):
+        why = "is only a network alias: the cluster names containers, as there may be several"
+        section.note("container_name", why)
     host = section.text("hostname")
     aliases = {alias for one in networks for alias in one.get("Aliases", ())}
     if aliases and host and "{{" not in host and host not in aliases:

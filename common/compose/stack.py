@@ -272,6 +272,7 @@ class _Stack:
         elif mode:
             section.note("network_mode", f"{mode} is left out: the service is on network default")
         wishes = section.sections("networks") or {"default": Section({}, (), section.problems)}
+        names = [name, section.text("container_name") or name]
         found: list[Spec] = []
         for key, wish in wishes.items():
             wish.leave_out(_LEFT_OUT)
@@ -288,7 +289,7 @@ class _Stack:
             if target in _NODE_NETWORKS:
                 found.append({"Target": target})
                 continue
-            attachment = {"Target": target, "Aliases": list(dict.fromkeys([name, *aliases]))}
+            attachment = {"Target": target, "Aliases": list(dict.fromkeys([*names, *aliases]))}
             found.append(attachment | ({"DriverOpts": options} if options else {}))
         return found
 

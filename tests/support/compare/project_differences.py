@@ -15,7 +15,6 @@ Seen = dict[str, Any]
 NAMED = (
     (r"name \S+-(\w+)-hostname", r"services\.\1\.hostname: other services"),
     (r"files \w+", r"shoal\.volumes: home"),
-    (r"name \S+-(\w+)-container-name", r"services\.\1\.container_name: is left out"),
     (r"began (\w+)", r"services\.\1\.depends_on\.db\.restart: is left out"),
 )
 

@@ -191,7 +191,7 @@ def test_an_invalid_service_option_is_refused_with_advice(
 @pytest.mark.parametrize(
     ("text", "note"),
     [
-        ("container_name: a", "container_name: is left out: the cluster names containers"),
+        ("container_name: a", "container_name: is only a network alias: the cluster names"),
         ("ipc: host", "ipc: is left out: each task has its own"),
         ("pid: host", "pid: is left out"),
         ("userns_mode: host", "userns_mode: is left out"),
@@ -241,7 +241,8 @@ def test_ignored_or_unclear_service_options_give_a_note(
     project = directory.project("c.yaml", HOME="/home/me")
     (spec,) = stack.stack(project, "s")["Services"]
     assert [each.startswith(f"services.web.{note}") for each in project.notes] == [True]
-    assert spec["TaskTemplate"]["Networks"] == [{"Target": "s_default", "Aliases": ["web"]}]
+    aliases = ["web", "a"] if text == "container_name: a" else ["web"]
+    assert spec["TaskTemplate"]["Networks"] == [{"Target": "s_default", "Aliases": aliases}]
 
 
 def test_options_with_the_same_meaning_in_docker_give_no_note(directory: Directory) -> None:
