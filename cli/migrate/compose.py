@@ -25,6 +25,10 @@ from common.model.extension_labels import DEPENDS_ON, STACK
 PROJECT = "com.docker.compose.project"
 _SERVICE = "com.docker.compose.service"
 _MARKED = re.compile(r"/?(.+)\.in-shoal\.([a-z-]+)\.(\d+)")
+_RESTARTS = (
+    "has no `restart:`, so Shoal starts it again whenever it ends; if it is meant to run once, let "
+    "it end before the move"
+)
 
 
 def stop(docker: Client, container: Json) -> None:
@@ -82,6 +86,7 @@ class Projects:
                 tasks.append(self._task(f"container {container['Name'][1:]}", 0, container))
         olds, parts = dict(world.old), dict(world.old_parts)
         problems: dict[str, list[str]] = {}
+        notes: dict[str, list[str]] = {}
         live = {name for (_, name), found in groups.items() if any(map(_takes_part, found))}
         shown = {name for name, service in groups if service in live or service in world.new}
         for (name, service), found in sorted(groups.items()):
@@ -94,6 +99,7 @@ class Projects:
                 self._files[name] = _read(name, labels(newest["Config"]))
             files = self._files[name]
             mine = problems.setdefault(name, list(files.problems))
+            notes.setdefault(name, list(files.notes))
             parts = {(part.kind, part.name): part for part in files.parts} | parts
             mine += (
                 f"{service}: is stopped, but starts with Docker's next start: run `docker start "
@@ -107,7 +113,10 @@ class Projects:
             elif service in files.services:
                 old = self._old(name, files.services[service], found, live)
                 lost = _mismatches(old.spec, found[0], self._variables(found[0]["Image"]))
-                olds[service] = replace(old, mismatches=(*lost, *self._other_image(found[0])))
+                why = (*lost, *self._other_image(found[0]), *_unfinished(files, found))
+                olds[service] = replace(old, mismatches=why)
+                if found[0]["State"]["Running"] and "RestartPolicy" not in old.spec["TaskTemplate"]:
+                    notes[name].append(f"{service}: {_RESTARTS}")
                 if service in live:
                     mine += (f"{service}: {text}" for text in _changed_mounts(old.spec, found[0]))
             elif service in live and not files.problems:
@@ -118,7 +127,7 @@ class Projects:
             old=olds,
             old_parts=parts,
             problems=problems,
-            notes={name: self._files[name].notes for name in problems},
+            notes=notes,
         )
 
     def _containers(self) -> Iterator[Json]:
@@ -202,6 +211,16 @@ def _age(container: Json) -> str:
 
 def _takes_part(container: Json) -> bool:
     return bool(container["State"]["Running"] or _MARKED.fullmatch(container["Name"]))
+
+
+def _unfinished(files: _Files, containers: list[Json]) -> Iterator[str]:
+    """Yield a line for each running container whose end another service waits for."""
+    waits = ",".join(labels(spec).get(DEPENDS_ON, "") for spec in files.services.values())
+    for one in containers:
+        own = labels(one["Config"])
+        wishes = {f"{start}{own[_SERVICE]}:completed" for start in ("", f"{own[PROJECT]}_")}
+        if one["State"]["Running"] and wishes.intersection(waits.split(",")):
+            yield f"is meant to run once, and has not ended: run `docker wait {one['Name'][1:]}`"
 
 
 def _wakes_up(container: Json) -> bool:

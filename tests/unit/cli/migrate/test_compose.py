@@ -233,3 +233,32 @@ def test_back_does_not_run_or_wait_for_a_migration_that_has_ended(tmp_path: Path
     deployed["Mode"] = {"ReplicatedJob": {}}  # as a deployment makes it, because db waits for it
     world = replace(docker.world(), new={"blog_init": New("id", 1, deployed)})
     assert steps.backward(world, ["blog"], ()) == [steps.Step(steps.Do.REMOVE, "blog_init")]
+
+
+def test_a_service_is_still_found_under_the_name_of_its_container(tmp_path: Path) -> None:
+    docker = Docker(tmp_path)
+    (tmp_path / "compose.yaml").write_text(FILE.replace("  db:", "  db:\n    container_name: pg"))
+    assert specs.networks(docker.world().old["blog_db"].spec)[0]["Aliases"] == ["db", "pg"]
+
+
+def test_a_move_waits_for_a_container_that_is_meant_to_end(tmp_path: Path) -> None:
+    docker = Docker(tmp_path)
+    init: Json = copy.deepcopy(docker.db) | {"Id": "2", "Name": "/blog-init-1", "Mounts": []}
+    init["Config"]["Labels"]["com.docker.compose.service"] = "init"
+    init["Config"]["Env"] = ["PATH=/bin"]
+    init["HostConfig"]["RestartPolicy"]["Name"] = "no"
+    docker.others.append(init)
+    [problem] = obstacles.to_shoal(docker.world(), ["blog"])
+    assert "docker wait blog-init-1" in problem
+    init["State"]["Running"] = False
+    assert not list(obstacles.to_shoal(docker.world(), ["blog"]))
+
+
+@pytest.mark.parametrize(("line", "count"), [("", 1), ("restart: no", 0), ("restart: always", 0)])
+def test_a_note_names_a_container_that_only_shoal_would_restart(
+    tmp_path: Path, line: str, count: int
+) -> None:
+    docker = Docker(tmp_path)
+    (tmp_path / "compose.yaml").write_text(FILE.replace("  db:", f"  db:\n    {line}"))
+    notes = obstacles.differences(docker.world(), ["blog"])
+    assert sum("whenever it ends" in note for note in notes) == count
