@@ -9,7 +9,7 @@ import click
 
 from cli.command_table import COMMANDS, SHORT_FORMS
 from cli.commands.lazy import load
-from cli.daemon.errors import CliError, HttpError
+from cli.daemon.errors import CliError, HttpError, ResultUnknown
 from cli.flags.docker_syntax import spelled_out
 from cli.flags.meant import (
     deploy_meant,
@@ -231,6 +231,8 @@ def main() -> None:
         sys.exit(130)
     except _Unwritable as error:
         streams.to_nowhere(1)  # at exit, Python would try to write the rest of the output
+        if isinstance(error.__cause__, ResultUnknown):
+            sys.exit(141)  # as after SIGPIPE
         if isinstance(error.__cause__, BrokenPipeError):  # normal for readers such as `head`
             sys.exit(0)
         click.echo(f"Error: cannot write the output: {error}", err=True)

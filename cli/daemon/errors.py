@@ -30,6 +30,10 @@ class ConnectionLost(ConnectionAbortedError, HttpError):
     """The connection has died, so its end does not mean that the daemon has finished."""
 
 
+class ResultUnknown(BrokenPipeError):
+    """The reader of a process's output has gone before the process has ended."""
+
+
 def if_found(ask: Callable[[], T]) -> T | None:
     """Return `ask()`, or None if the daemon answers that there is no such object."""
     try:

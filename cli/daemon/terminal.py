@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 import click
 
 from cli.daemon.client import Client
-from cli.daemon.errors import CliError, HttpError
+from cli.daemon.errors import CliError, HttpError, ResultUnknown
 from common.docker import detach_keys
 from common.errors import Invalid
 
@@ -118,6 +118,15 @@ def detach_option(command: F) -> F:
     )(command)
 
 
+@contextlib.contextmanager
+def _needs_reader() -> Iterator[None]:
+    try:
+        yield
+    except BrokenPipeError as error:
+        raise ResultUnknown(*error.args) from error
+
+
+@_needs_reader()
 def relay_terminal(
     raw: socket.socket,
     started: bytes,
@@ -130,7 +139,8 @@ def relay_terminal(
     """Print the output that arrives on the connection until its end. With `stdin`, also send input.
 
     Returns True if the user detached by typing `keys` (default: Ctrl-P Ctrl-Q) on a terminal. In
-    this case, the process continues to run. Raises HttpError if the output is cut off.
+    this case, the process continues to run. Raises HttpError if the output is cut off, and
+    ResultUnknown if its reader has gone.
     """
     output, has_left = output or Output(is_tty), False
     escape = detach_keys.DetachKeys(detach_keys.keys(keys))
@@ -241,6 +251,7 @@ class Output:
     def __init__(self, is_tty: bool) -> None:
         self._is_tty = is_tty
         self._rest = b""  # the beginning of an incomplete frame
+        self._marks = 0  # empty frames of stream 0; a daemon may put the output between two
         self.size = 0  # bytes of output so far, without the framing
 
     def feed(self, data: bytes) -> None:
@@ -259,6 +270,7 @@ class Output:
             end = begin + _FRAME.size + size
             if end > len(data):
                 break
+            self._marks += (stream, size) == (0, 0)
             if stream != last:
                 _write(last, pieces)
                 pieces, last = [], stream
@@ -269,8 +281,8 @@ class Output:
         self._rest = data[begin:]
 
     def check_complete(self) -> None:
-        """Raise HttpError if the output has ended within a frame."""
-        if self._rest:
+        """Raise HttpError if the output has ended within a frame, or before its last mark."""
+        if self._rest or self._marks == 1:
             raise HttpError("the output was cut off")
 
 

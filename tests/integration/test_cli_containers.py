@@ -167,7 +167,8 @@ def test_commands_handle_a_closed_or_full_output(
 ) -> None:
     for words in (f"run -i --rm {BOX} seq 200000", "images"):
         done = in_shell(shoal, f"{shoal.program} {words} {streams}")
-        assert (done.returncode, done.stderr) == (code, said), words
+        is_cut = "head" in streams and words != "images"  # the container's exit code is unknown
+        assert (done.returncode, done.stderr) == (141 if is_cut else code, said), words
 
 
 def test_run_pulls_an_image_as_pull_and_platform_say(shoal: Docker) -> None:

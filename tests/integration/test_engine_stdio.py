@@ -420,3 +420,31 @@ async def test_a_terminal_can_be_used_through_a_websocket(engine: Engine, tmp_pa
         assert client.close_code == 1000
         assert await engine.wait(ref) == 3
     await runner.cleanup()
+
+
+@pytest.mark.parametrize("is_cut", [False, True])
+async def test_only_whole_output_ends_with_a_mark(
+    engine: Engine, tmp_path: Path, is_cut: bool
+) -> None:
+    async def attach(request: web.Request) -> web.StreamResponse:
+        request[API_VERSION_ASKED] = (1, 43)
+        return await ContainerRoutes(cast(Backend, SimpleNamespace(engine=engine))).attach(request)
+
+    app = web.Application()
+    app.router.add_post("/{id}", attach)
+    runner = web.AppRunner(app)
+    await runner.setup()
+    await web.UnixSite(runner, str(tmp_path / "s")).start()
+    ref = await sleeper(engine)
+    reader, writer = await asyncio.open_unix_connection(tmp_path / "s")
+    try:
+        writer.write(f"POST /{ref}?stream=1&stdout=1&marks=1 HTTP/1.1\r\nHost: x\r\n\r\n".encode())
+        await reader.readuntil(b"\r\n\r\n" + bytes(8))
+        if is_cut:
+            os.kill(engine.shim_pid, signal.SIGKILL)
+        else:
+            await engine.kill(ref, "SIGKILL")
+        assert await reader.read() == (b"" if is_cut else bytes(8))
+    finally:
+        writer.close()
+        await runner.cleanup()

@@ -70,6 +70,7 @@ class FakeShim:
 
     connected = True
     shim_pid = 1
+    losses = 0
 
     def __init__(self, kept: Kept, on_event: Callable[[dict[str, Any]], None]) -> None:
         self._kept, self.on_event = kept, on_event

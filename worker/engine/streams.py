@@ -30,6 +30,11 @@ class Streams:
         self._events = events
         self._logs = logs
 
+    @property
+    def losses(self) -> int:
+        """How often the shim was lost, which cuts off the output of all attached clients."""
+        return self._shim.losses
+
     def logs(self, ref: str, query: LogQuery = ALL) -> AsyncIterator[LogLine]:
         """Yield the log lines of a container. Close the generator with `contextlib.aclosing`."""
         return each(self.log_batches(ref, query))

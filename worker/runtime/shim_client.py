@@ -83,6 +83,7 @@ class ShimClient:
         self._state = State.DOWN
         self._changed = asyncio.Event()  # set when the state changes, or a request ends
         self.shim_pid = 0
+        self.losses = 0
         # Version of the installed code for shims. If it is unknown (""), no shim is renewed.
         self._code = ""
         # Whether `_replace` has to check again for running containers.
@@ -104,6 +105,7 @@ class ShimClient:
         self._state, is_loss = step(self._state, event)
         self._changed.set()
         if is_loss:
+            self.losses += 1
             self._on_lost()
 
     async def _until(self, is_true: Callable[[], bool]) -> None:

@@ -198,7 +198,7 @@ def start_attached(client: Client, ref: str, how: Joined) -> int:
 
 def _attach(client: Client, ref: str, how: Joined) -> tuple[socket.socket, bytes]:
     query: dict[str, object] = {name: name in how.streams for name in STREAMS}
-    query |= {"stream": True, "detachKeys": how.keys or None}
+    query |= {"stream": True, "marks": True, "detachKeys": how.keys or None}
     return client.hijack(f"/containers/{ref}/attach", None, **query)
 
 

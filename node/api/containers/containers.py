@@ -213,6 +213,7 @@ class ContainerRoutes:
         engine = self._daemon.engine
         container = engine.find(request.match_info["id"])
         keys = detach_keys.keys(request.query.get("detachKeys", ""))
+        has_marks, losses = params.flag(request, "marks"), engine.streams.losses
         duplex = await engine.streams.attach(
             container.id,
             stdin=params.flag(request, "stdin"),
@@ -227,6 +228,7 @@ class ContainerRoutes:
             tty=container.config.tty,
             detach_keys=keys,
             detached=lambda: engine.events.publish_for(container, "detach"),
+            is_whole=(lambda: engine.streams.losses == losses) if has_marks else None,
         )
 
     async def attach_websocket(self, request: web.Request) -> web.StreamResponse:

@@ -184,6 +184,7 @@ async def attach_stream(
     ended: Callable[[], Awaitable[None]] | None = None,
     detach_keys: bytes = DEFAULT,
     detached: Callable[[], None] = lambda: None,
+    is_whole: Callable[[], bool] | None = None,
 ) -> web.StreamResponse:
     """Connect the client to a process's stdio, until the output ends or the client disconnects.
 
@@ -192,6 +193,9 @@ async def attach_stream(
 
     `ended` waits until the exit code is known. After the end of the output, it is awaited before
     the connection is closed, because clients ask for the exit code right afterwards.
+
+    With `is_whole`, framed output begins with an empty frame of stream 0. A second one follows its
+    end if `is_whole()`. Without them, a lost connection looks like the end of the output.
     """
     transport = request.transport
     if transport is None or transport.is_closing():
@@ -203,7 +207,8 @@ async def attach_stream(
     if is_disconnected(request):
         connection.eof_received()
     transport.set_protocol(connection)
-    transport.write(_head(request, tty))
+    mark = frame(0, b"") if is_whole and not tty else b""
+    transport.write(_head(request, tty) + mark)
     escape = DetachKeys(detach_keys) if tty else None
     with contextlib.closing(transport):
         try:
@@ -212,6 +217,8 @@ async def attach_stream(
                 helpers = [copying, group.create_task(connection.watch(copying), name="client")]
                 await connection.head_taken()
                 await _copy_out(connection, duplex, tty)
+                if mark and is_whole and is_whole():
+                    await connection.send(mark)
                 if ended is not None:
                     await ended()
                 for helper in helpers:

@@ -16,6 +16,7 @@ STREAMS = {"events": b"{}\n", "logs": FRAME, "start": FRAME}
 ANSWERS = {
     "version": {"Platform": {"Name": "Shoal"}},
     "web": {"ID": "1", "Spec": {"TaskTemplate": {}}},
+    "exec": {"Id": "1"},
     "run": {"Id": "1"},
 }
 
@@ -80,3 +81,7 @@ def test_endless_output_ends(unread, words):
 def test_a_one_off_command_that_is_cut_off_has_not_succeeded(unread):
     code, said, _ = unread("stack run shop migrate")
     assert (code, "result is not known" in said) == (1, True)
+
+
+def test_a_process_whose_exit_code_is_not_known_has_not_succeeded(unread):
+    assert unread("exec db migrate") == (141, "", [])

@@ -18,6 +18,7 @@ from cli.daemon import terminal
 from cli.daemon.client import Client
 from cli.daemon.errors import HttpError
 from cli.main import shoal
+from tests.unit.cli.test_other_daemons import OBJECT
 
 
 @pytest.fixture
@@ -126,3 +127,23 @@ def test_exec_fails_if_its_output_ends_early_between_frames(
     monkeypatch.setattr(Client, "hijack", lambda *_: (ours, b"\1\0\0\0\0\0\0\4dump"))
     said = CliRunner().invoke(shoal, ["-H", "unix:///none", kind, "exec", "db", "pg_dump"])
     assert (said.stdout, said.exit_code) == ("dump", code)
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "fails"),
+    [(bytes(8), b"", True), (bytes(8), bytes(8), False), (b"", b"", False)],
+)
+@pytest.mark.parametrize("line", ["run box", "attach db", "start -a db"])
+def test_attached_output_that_ends_early_between_frames_is_a_failure(
+    monkeypatch: pytest.MonkeyPatch, line: str, before: bytes, after: bytes, fails: bool
+) -> None:
+    ours, theirs = socket.socketpair()
+    theirs.close()
+    sent = before + b"\1\0\0\0\0\0\0\4dump" + after
+    monkeypatch.setattr(signal, "signal", lambda *_: None)
+    monkeypatch.setattr(Client, "call", lambda *_, **__: OBJECT)
+    monkeypatch.setattr(Client, "open", lambda *_, **__: None)
+    monkeypatch.setattr(Client, "result", lambda *_: {"StatusCode": 0})
+    monkeypatch.setattr(Client, "hijack", lambda *_, **__: (ours, sent))
+    said = CliRunner().invoke(shoal, ["-H", "unix:///none", *line.split()], standalone_mode=False)
+    assert (said.stdout, bool(said.exit_code or said.return_value)) == ("dump", fails)
