@@ -139,6 +139,8 @@ def run_in_own_thread(work: Callable[[], T]) -> "asyncio.Future[T]":
 async def run_as_task(coroutine: Coroutine[Any, Any, T]) -> T:
     """Run `coroutine` in a new asyncio task, which is cancelled together with the caller.
 
+    The caller goes on only after the task has ended, however often it is cancelled.
+
     Use this function in a loop that starts a TaskGroup again after a failure. Before Python 3.13, a
     TaskGroup that fails can swallow a cancellation of the asyncio task in which it runs, and the
     loop would continue. If the TaskGroup runs in a new asyncio task, the caller is still cancelled.
@@ -153,7 +155,18 @@ async def run_as_task(coroutine: Coroutine[Any, Any, T]) -> T:
             raise TimeoutError("a timeout that Python reported as a cancellation")
         return task.result()
     finally:
-        await cancel_and_wait(task)
+        # If the task still runs, the caller's first cancellation is raised after this block.
+        task.add_done_callback(_ignore_error)
+        _cancel_until_done(task)
+        while not task.done():
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.wait([task])
+
+
+def _cancel_until_done(task: "asyncio.Task[Any]") -> None:
+    if task.cancel():
+        again = task.get_loop().call_later(_AGAIN_S, _cancel_until_done, task)
+        task.add_done_callback(lambda _: again.cancel())
 
 
 async def gather_or_cancel(

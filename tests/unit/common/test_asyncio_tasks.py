@@ -120,12 +120,31 @@ async def test_a_task_that_fails_after_a_second_cancellation_of_its_caller_is_no
     await began.wait()
     caller.cancel()
     await cleaning.wait()
-    await cancel_and_wait(caller)
+    caller.cancel()
+    await asyncio.sleep(1)
+    assert not caller.done()  # or the next term would begin during the clean-up of this one
     cleaned.set()
     await ended.wait()
+    await asyncio.wait([caller])
+    assert caller.cancelled()
     del caller
     gc.collect()
     assert logged == []
+
+
+async def test_a_task_that_swallows_cancellations_ends_before_its_caller() -> None:
+    swallowed = []
+
+    async def deaf() -> None:
+        for number in range(3):
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.Event().wait()
+            swallowed.append(number)
+
+    caller = asyncio.get_running_loop().create_task(run_as_task(run_as_task(deaf())))
+    await asyncio.sleep(1)
+    await cancel_and_wait(caller)
+    assert swallowed == [0, 1, 2]
 
 
 async def answer() -> int:
