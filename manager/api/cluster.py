@@ -19,7 +19,7 @@ from common.model.node import Node, Role
 from common.model.task import SECOND
 from common.releases import is_older
 from manager.api import validate
-from manager.ca import external, root_rotation
+from manager.ca import external, revocation, root_rotation
 from manager.specs.extensions import duration, volume_policy
 from manager.specs.lookup import outdated
 from manager.specs.node_release import VOLUME_HOMES, check_managers
@@ -136,7 +136,8 @@ class Clusters:
             _check_signer(ca, full.ca_config)
             named = replace(full, name=cluster.spec.name)
             unlock_key = self._unlock_key(cluster, spec, rotate=rotate_unlock_key)
-            tx.put(replace(cluster, spec=named, root_ca=ca, unlock_key=unlock_key))
+            changed = replace(cluster, spec=named, root_ca=ca, unlock_key=unlock_key)
+            tx.put(revocation.with_earlier_life(changed, cluster, self._clock.now()))
 
         await self._store.update(write)
         return self.get()

@@ -4,6 +4,9 @@
 If that manager was dropped by `--force-new-cluster`, there is ID/lost, too. After a restore, there
 is only ID/lost, which refuses nothing. Managers of earlier releases keep and expire all of these
 entries, but use only the plain ids.
+
+The entry /issued refuses nothing either. It lasts as long as the certificates from before their
+lifetime was shortened, and no new entry ends before it.
 """
 
 import datetime as dt
@@ -21,6 +24,7 @@ from manager.store.view import View
 EXPIRY_MARGIN = dt.timedelta(days=7)
 _AS_MANAGER = "/manager"
 _LOST = "/lost"
+_ISSUED = "/issued"
 
 
 def with_removed(cluster: Cluster, node_id: str, now: dt.datetime) -> Cluster:
@@ -64,13 +68,26 @@ def was_manager(cluster: Cluster, node_id: str) -> bool:
     return any(node_id + kind in cluster.removed_nodes for kind in (_AS_MANAGER, _LOST))
 
 
+def with_earlier_life(cluster: Cluster, before: Cluster, now: dt.datetime) -> Cluster:
+    """Return `cluster` with a record of longer certificates that were issued `before` a change."""
+    if _life(cluster) >= _life(before):
+        return cluster
+    return replace(cluster, removed_nodes=_with_entry(before, _ISSUED, now).removed_nodes)
+
+
 def _with_entry(cluster: Cluster, key: str, now: dt.datetime) -> Cluster:
+    until = now + _life(cluster) + EXPIRY_MARGIN
+    if earlier := cluster.removed_nodes.get(_ISSUED):
+        until = max(until, dt.datetime.fromisoformat(earlier))
+    return replace(cluster, removed_nodes=cluster.removed_nodes | {key: until.isoformat()})
+
+
+def _life(cluster: Cluster) -> dt.timedelta:
     # The node's certificate may be from a time when `node_cert_expiry` still had its default.
     life = max(dt.timedelta(microseconds=cluster.spec.ca_config.node_cert_expiry / 1000), NODE_LIFE)
     if _is_external(cluster):  # such an authority chooses the lifetime itself
         life = max(life, ROOT_LIFE)
-    until = now + life + EXPIRY_MARGIN
-    return replace(cluster, removed_nodes=cluster.removed_nodes | {key: until.isoformat()})
+    return life
 
 
 def _is_external(cluster: Cluster) -> bool:
@@ -87,7 +104,7 @@ def revoked(view: View, now: dt.datetime) -> Revoked:
         node_id = key.partition("/")[0]
         if node_id == key:
             removed.add(node_id)
-        elif key.endswith(_LOST):
+        elif key.endswith((_LOST, _ISSUED)):
             continue
         # A leader of an earlier release leaves the entry when it promotes the node again.
         elif (node := view.get(Node, node_id)) is None or node.role is not Role.MANAGER:

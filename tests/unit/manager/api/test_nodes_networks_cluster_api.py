@@ -1,6 +1,7 @@
 """Tests the API operations on nodes, networks and the cluster itself."""
 
 import asyncio
+import datetime as dt
 from typing import Any
 
 import pytest
@@ -36,6 +37,7 @@ from common.model.node import (
 )
 from common.model.task import NetworkAttachment, TaskState, TaskStatus
 from manager.api.manager_status import ManagerInfo, managers_of
+from manager.ca import revocation
 from manager.raft.message import Member
 from manager.raft.status import FollowerStatus, RaftStatus
 from tests.support import build
@@ -483,6 +485,23 @@ async def test_the_settings_of_the_raft_log_can_be_changed(world: World) -> None
     assert await update(RaftConfig(election_tick=10, log_entries_for_slow_followers=7)) == replace(
         after, log_entries_for_slow_followers=7
     )
+
+
+async def test_a_revocation_outlasts_certificates_from_before_a_shorter_expiry(
+    world: World,
+) -> None:
+    node = build.node("gone", state=NodeState.DOWN)
+    await world.put(node)
+    for days in (1000, 200, 1):
+        cluster = world.api.cluster.get()
+        spec = replace(cluster.spec, ca_config=CAConfig(node_cert_expiry=days * 86400 * 10**9))
+        await world.api.cluster.update(spec, cluster.version.index)
+    await world.api.nodes.remove("gone")
+    cluster = world.api.cluster.get()
+    until = dt.datetime.fromisoformat(cluster.removed_nodes["gone"])
+    assert until - cluster.updated_at > dt.timedelta(days=1000)
+    revoked = revocation.revoked(world.store.view(), cluster.updated_at)
+    assert (revoked.removed, revoked.demoted) == (("gone",), ())
 
 
 async def test_a_new_root_ca_in_the_spec_starts_the_change_to_this_ca(world: World) -> None:
