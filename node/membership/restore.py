@@ -2,6 +2,7 @@
 
 import asyncio
 import datetime as dt
+import ssl
 from collections.abc import Awaitable, Iterable
 
 import msgspec
@@ -10,7 +11,7 @@ from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.backup.backup_file import Summary
 from common.clock import Clock
 from common.config import DaemonConfig, Proxies
-from common.crypto import tls
+from common.crypto import der, tls
 from common.crypto.csr import new_csr
 from common.crypto.tls import MANAGER, Credentials, Identity, fingerprint
 from common.errors import ShoalError
@@ -19,7 +20,7 @@ from common.model.base import Model
 from common.model.node import ManagerStatus, Node, NodeSpec, Role
 from common.protocol.manager_notice import ManagerNotice
 from common.to_process import run_in_process
-from common.wire import rpc
+from common.wire import rpc, transports
 from manager.backup.restore import Backup, make_log
 from manager.backup.restored_state import next_index
 from manager.ca.authority import sign
@@ -28,7 +29,7 @@ from manager.dispatcher.manager_notices import send
 from manager.force_new_cluster import LostManager
 from manager.raft.keyring import guard_of
 from manager.raft.message import Member
-from node.host.address import machine_interfaces
+from node.host.address import machine_interfaces, split_port
 from node.membership.addresses.asked_addresses import bind_asked
 from node.membership.addresses.requests import InitRequest
 from node.membership.credentials.identity import IdentityFiles, NodeIdentity
@@ -138,7 +139,9 @@ async def _still_running(
 
     lost = [one for one in managers if one.addr]
     others = [node for node in backup.view.all(Node) if node.role is Role.WORKER and node.listener]
+    addresses = [*(one.addr for one in lost), *(node.listener for node in others[:ASKED_MAX])]
     questions = [
+        *(_claims_to_manage(address, backup.summary.cluster_id) for address in addresses),
         *map(answers, lost),
         *(send(client, node, ManagerNotice()) for node in others[:ASKED_MAX]),
     ]
@@ -154,10 +157,26 @@ async def _still_running(
     ]
 
 
+async def _claims_to_manage(address: str, cluster_id: str) -> str:
+    """Return `address` if the certificate there names a manager of the cluster, or else "".
+
+    It is not verified, because the root may have been replaced since the backup. Nothing is sent.
+    """
+    async with asyncio.timeout(ANSWER_S):
+        _, writer = await asyncio.open_connection(*split_port(address, 0, "address"))
+        try:
+            await writer.start_tls(tls.unverified_context())
+            shown = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
+        finally:
+            transports.abort(writer.transport)
+    subject, _ = der.subject_and_key(ssl.DER_cert_to_PEM_cert(shown).encode())
+    return address if cluster_id.encode() in subject and MANAGER.encode() in subject else ""
+
+
 async def _or_nothing(question: Awaitable[str]) -> str:
     try:
         return await question
-    except ShoalError:
+    except (ShoalError, OSError):
         return ""
 
 

@@ -9,6 +9,7 @@ import random
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from common.backup.backup_key import new_backup_key
 from common.errors import Conflict
@@ -18,8 +19,10 @@ from common.model.secret import Secret, SecretSpec
 from manager.backup.key import make_key
 from manager.backup.live import live_backup
 from manager.backup.restore import Backup, read_backup
+from manager.ca import certificates, root_rotation
 from node.membership.addresses.requests import InitRequest
 from node.membership.credentials.identity import IdentityFiles
+from node.membership.leave_cluster import leave_cluster
 from node.membership.recover_cluster import restore_cluster, restore_plan
 from tests.support.formation import Machine, machines, until
 
@@ -110,3 +113,25 @@ async def test_a_manager_that_was_demoted_since_the_backup_names_its_leader(tmp_
         await until("the first is a worker of the second", is_worker)
         with pytest.raises(Conflict, match=f"still run: {second.address}"):
             await restore_cluster(new.swarm, backup, asked(new))
+
+
+async def test_managers_with_a_newer_root_than_the_backup_are_noticed(tmp_path: Path) -> None:
+    async with machines(tmp_path, 4) as made:
+        first, second, _, new = made
+        await form_cluster(made)
+        backup = await backed_up(first, first)
+        root, key = certificates.new_root(backup.cluster.id, first.clock.now())
+        ca = root_rotation.begin(backup.cluster.root_ca, root.decode(), key.decode())
+        await first.store.update(lambda tx: tx.put(replace(tx.find(Cluster)[0], root_ca=ca)))
+        await until(
+            "only the new root is trusted",
+            lambda: all(one.swarm.member.trust.root == root for one in made[:3]),
+        )
+        with pytest.raises(Conflict, match=f"still run: {first.address}, {second.address}. "):
+            await restore_cluster(new.swarm, backup, asked(new))
+
+        # Neither the worker nor the manager of another cluster is an obstacle.
+        await second.swarm.close()
+        await leave_cluster(first.swarm, force=True)
+        await first.init()
+        assert (await restore_plan(new.swarm, backup, asked(new))).against == ()
