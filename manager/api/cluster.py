@@ -17,6 +17,7 @@ from common.model.cluster import (
 )
 from common.model.node import Node, Role
 from common.model.task import SECOND
+from common.numbers import is_number
 from common.releases import is_older
 from manager.api import validate
 from manager.ca import external, revocation, root_rotation
@@ -183,7 +184,7 @@ def check(spec: ClusterSpec) -> None:
     external.check(spec.ca_config.external_cas)
     validate.log_driver(spec.task_defaults.log_driver)
     for name, text in spec.labels.items():
-        if name == extension_labels.REBALANCE and not text.isdecimal():
+        if name == extension_labels.REBALANCE and not is_number(text):
             raise Invalid(f"label {name} = {text[:80]!r} is not a number of moves per minute")
         if name == extension_labels.UPGRADE and text not in (AUTO, HOLD, FINISH):
             raise Invalid(f"label {name} = {text[:80]!r}: use {AUTO}, {HOLD} or {FINISH}")

@@ -17,6 +17,7 @@ from common.model.cluster import Cluster
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
+from common.numbers import is_number
 from manager.orchestrator import update
 from manager.scheduler.nodeset import NodeSet, is_ready
 from manager.scheduler.rebalance import may_gain, moves
@@ -37,7 +38,7 @@ SERVICES_PER_PASS = 100
 def budget(cluster: Cluster | None) -> int:
     """Return how many tasks per minute may be moved automatically. 0 switches this off."""
     text = cluster.spec.labels.get(extension_labels.REBALANCE, "") if cluster is not None else ""
-    return int(text) if text.isdecimal() else 0
+    return int(text) if is_number(text) else 0
 
 
 def has_volumes(service: Service) -> bool:

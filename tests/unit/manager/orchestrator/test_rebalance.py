@@ -223,7 +223,10 @@ async def test_an_update_during_a_rebalancing_replaces_the_rebalancing(world: Wo
 
 
 def test_invalid_labels_of_the_cluster_are_refused() -> None:
-    for bad in ({extension_labels.REBALANCE: "many"}, {"shoal.rebalanse": "1"}):
+    for bad in (
+        *({extension_labels.REBALANCE: text} for text in ("many", "9" * 5000)),
+        {"shoal.rebalanse": "1"},
+    ):
         with pytest.raises(Invalid):
             cluster_api.check(replace(build.cluster().spec, labels=bad))
     cluster_api.check(
