@@ -152,7 +152,7 @@ class Services:
         if not spec.name:
             taken = {service.spec.name for service in _live(self._store.view())}
             spec = msgspec.structs.replace(spec, name=self._ids.name(taken))
-        spec = await _checked(spec)
+        spec = await checked(spec)
         id = self._ids.new()
 
         def write(tx: Tx) -> None:
@@ -210,7 +210,7 @@ class Services:
             raise Invalid("rollback and rollbackTo cannot be combined; give one of them")
         back = bool(rollback) or rollback_to is not None
         if not back:
-            spec = await _checked(spec)
+            spec = await checked(spec)
 
         def write(tx: Tx) -> str:
             service = find_service(tx, ref)
@@ -244,7 +244,7 @@ class Services:
         return service
 
 
-async def _checked(spec: ServiceSpec) -> ServiceSpec:
+async def checked(spec: ServiceSpec) -> ServiceSpec:
     """Return `spec` as Swarm reads it, if it is valid. Long checks run in a thread."""
 
     def check() -> ServiceSpec:

@@ -125,7 +125,7 @@ def task(spec: TaskSpec) -> None:
 def container(spec: ContainerSpec) -> None:
     """Check the container spec.
 
-    The node checks the remaining fields before the task that it replaces is stopped.
+    `node/api/cluster/node_checks.py` checks the remaining fields with the functions of a node.
     """
     if not spec.image.strip():
         raise Invalid("image is missing; name the image to run")

@@ -24,6 +24,7 @@ from common.model.task import (
     Task,
 )
 from common.model.task_template import SERVICE, Context, context, expand, expand_source, within
+from common.numbers import is_number
 from worker.agent.task_secrets import wanted
 from worker.engine.config.device_requests import mapping
 from worker.engine.model.container import InMemoryFile
@@ -32,6 +33,7 @@ from worker.network.model import ISOLATED, Attachment, HostPort
 from worker.volumes.cluster_volumes import Mounted
 
 _NONE: Mapping[str, Mounted] = {}
+_ID_MAX = 2**32 - 1  # of users and groups
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
@@ -93,10 +95,16 @@ def plan(task: Task, node: NodeDescription, volumes: Mapping[str, Mounted] = _NO
         attachments=None if on_host else _attachments(task),
         host_ports=() if on_host else _host_ports(task),
         files=tuple(
-            InMemoryFile(path, int(target.uid or 0), int(target.gid or 0), target.mode)
+            InMemoryFile(path, _owner(path, target.uid), _owner(path, target.gid), target.mode)
             for _, target, path in wanted(task)
         ),
     )
+
+
+def _owner(path: str, text: str) -> int:
+    if text and not (is_number(text) and int(text) <= _ID_MAX):
+        raise Invalid(f"file {path}: uid or gid {text[:40]!r} is not a number up to {_ID_MAX}")
+    return int(text or 0)
 
 
 def _refuse_unsupported(spec: ContainerSpec, node: NodeDescription) -> None:
@@ -211,7 +219,7 @@ def _extra_hosts(lines: tuple[str, ...]) -> tuple[str, ...] | None:
     """Convert lines like those of /etc/hosts into the form "name:address" for the engine."""
     found = []
     for line in lines:
-        address, *hosts = line.split()
+        address, *hosts = line.split() or [""]
         if not hosts:
             raise Invalid(f"ContainerSpec.Hosts: {line!r} must be an address and a name")
         found += [f"{host}:{address}" for host in hosts]

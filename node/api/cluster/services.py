@@ -11,7 +11,7 @@ from common.errors import Unavailable
 from common.model.base import to_builtins
 from common.model.service import Service, ServiceSpec
 from common.model.task import Task
-from node.api.cluster import log_options
+from node.api.cluster import node_checks
 from node.api.cluster.listing import filtered
 from node.api.containers.logs import cluster_logs
 from node.api.server import params
@@ -59,8 +59,8 @@ class ServiceRoutes:
     async def create(self, request: web.Request) -> web.StreamResponse:
         auth = params.registry_auth(request)
         spec = await params.read(request, ServiceSpec)
-        log_options.check(spec, self._daemon.config)
         api = leading_manager(self._daemon).api
+        await node_checks.check_services([spec], self._daemon.config, api.services.get)
         if params.strict_flag(request, "dryRun"):
             _, write = await api.services.creation(spec, auth)
             return json_response(await api.planner.plan(write))
@@ -104,11 +104,11 @@ class ServiceRoutes:
         if rollback == "none":  # the docker command sends this with each update, since 29.0
             rollback = ""
         spec = await params.read(request, ServiceSpec)
-        if not rollback:  # a rollback uses the earlier spec, not the one in the request
-            log_options.check(spec, self._daemon.config)
         api = leading_manager(self._daemon).api
         asked = request.match_info["id"], params.version(request), spec, rollback
         back_to = params.number(request, "rollbackTo")
+        if not rollback and back_to is None:  # a rollback does not use the spec in the request
+            await node_checks.check_services([spec], self._daemon.config, api.services.get)
         if params.strict_flag(request, "dryRun"):
             write = await api.services.change(*asked, back_to, auth, auth_from)
             return json_response(await api.planner.plan(write))

@@ -15,7 +15,7 @@ from common.model.base import to_builtins
 from common.model.caller import restricted_caller
 from common.model.deployment import RUNNING, DeploymentRequest, RollbackRequest
 from common.model.stack import StackPart, StackSpec
-from node.api.cluster import image_volumes, log_options
+from node.api.cluster import image_volumes, node_checks
 from node.api.cluster.services import leading_manager
 from node.api.server import params
 from node.api.server.backend import Backend
@@ -58,7 +58,7 @@ class StackRoutes:
         `dryRun`, only return the changes.
         """
         spec = await params.read(request, StackSpec)
-        _check(self._daemon, request, spec)
+        await _check(self._daemon, request, spec)
         api, prune = leading_manager(self._daemon).api, params.flag(request, "prune", default=True)
         prepared = await api.stacks.calculated(spec, api.stacks.prepared)
         if not params.strict_flag(request, "dryRun"):
@@ -107,7 +107,7 @@ class StackRoutes:
     async def start(self, request: web.Request) -> web.StreamResponse:
         """Start a deployment, which the leader takes to its end. With `dryRun`, only plan it."""
         asked = await params.read(request, DeploymentRequest)
-        _check(self._daemon, request, asked.stack)
+        await _check(self._daemon, request, asked.stack)
         api = leading_manager(self._daemon).api
         spec = await api.stacks.calculated(asked.stack, api.deployments.prepared)
         if not params.strict_flag(request, "dryRun"):
@@ -129,7 +129,7 @@ class StackRoutes:
         return json_response({"Parts": removed})
 
 
-def _check(daemon: Backend, request: web.Request, spec: StackSpec) -> None:
+async def _check(daemon: Backend, request: web.Request, spec: StackSpec) -> None:
     name = request.match_info["name"]
     if (caller := restricted_caller()) and not caller.has_stack(name):
         raise Forbidden(f"{caller.limit}, not {name[:80]}")
@@ -137,5 +137,5 @@ def _check(daemon: Backend, request: web.Request, spec: StackSpec) -> None:
         raise Invalid(
             f"Name = {spec.name!r} in the body does not match the stack {name} in the path"
         )
-    for service in spec.services:
-        log_options.check(service, daemon.config)
+    find = leading_manager(daemon).api.services.get
+    await node_checks.check_services(spec.services, daemon.config, find)

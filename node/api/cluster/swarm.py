@@ -7,6 +7,7 @@ from aiohttp import web
 from common.errors import Invalid, Unavailable
 from common.model.base import Model, to_builtins
 from common.model.cluster import Cluster, ClusterSpec
+from node.api.cluster.node_checks import check_log_driver
 from node.api.cluster.services import leading_manager
 from node.api.server import params
 from node.api.server.backend import Backend
@@ -48,6 +49,7 @@ class SwarmRoutes:
         if asked.force_new_cluster and self._daemon.swarm.state != "inactive":
             return json_response(await force_new_cluster(self._daemon.load_swarm(), asked))
         self._refuse_member()
+        check_log_driver(asked.spec.task_defaults.log_driver, self._daemon.config)
         return json_response(await create_cluster(self._daemon.load_swarm(), asked))
 
     async def join(self, request: web.Request) -> web.StreamResponse:
@@ -80,7 +82,10 @@ class SwarmRoutes:
 
     async def update(self, request: web.Request) -> web.StreamResponse:
         spec = await params.read(request, ClusterSpec)
-        cluster = await leading_manager(self._daemon).api.cluster.update(
+        api = leading_manager(self._daemon).api.cluster
+        if spec.task_defaults != api.get().spec.task_defaults:
+            check_log_driver(spec.task_defaults.log_driver, self._daemon.config)
+        cluster = await api.update(
             spec,
             params.version(request),
             rotate_worker_token=params.strict_flag(request, "rotateWorkerToken"),

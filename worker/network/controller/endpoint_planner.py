@@ -55,12 +55,17 @@ def check(spec: SandboxSpec) -> None:
         raise Invalid(
             "network mode host allows no net.* sysctls, because they would change the machine"
         )
-    for server in spec.dns_servers:
+    check_dns(spec.dns_servers, (*spec.dns_search, *spec.dns_options, spec.whole_name))
+
+
+def check_dns(servers: tuple[str, ...], words: tuple[str, ...]) -> None:
+    """Check DNS servers, and names and options for resolv.conf and hosts. Raises Invalid."""
+    for server in servers:
         try:
             ip_address(server)
         except ValueError as error:
             raise Invalid(f"DNS server {server!r} is not an IP address") from error
-    for word in (*spec.dns_search, *spec.dns_options, spec.whole_name):
+    for word in words:
         if not word.isprintable() or " " in word:
             raise Invalid(f"{word!r} is not valid as a host name or DNS option: use no spaces")
 

@@ -1,0 +1,122 @@
+"""Refuses specs that every node would refuse, so that the user sees it before any task starts.
+
+This module has no rules of its own. It gives a made-up task to the functions of a node, which the
+manager's validators cannot import. What depends on the node or on the image is left to the node.
+"""
+
+import contextlib
+from collections.abc import Callable, Sequence
+
+import msgspec
+from msgspec.structs import replace
+
+from common.apart import calculate
+from common.config import SERVICE_RIGHTS, DaemonConfig
+from common.errors import Invalid, NotFound, ShoalError
+from common.model import task_template
+from common.model.container import HostConfig, LogConfig
+from common.model.image import ImageConfig
+from common.model.node import NodeDescription
+from common.model.service import Service, ServiceSpec
+from common.model.task import ContainerSpec, LogDriver, Task, TaskState, TaskStatus
+
+_ALL_CAPABILITIES = -1  # a mask
+
+
+async def check_services(
+    specs: Sequence[ServiceSpec], config: DaemonConfig, find: Callable[[str], Service]
+) -> None:
+    """Raise Invalid or NotSupported if no node could run one of `specs`.
+
+    `find` returns a stored service by its name. One that nodes refuse already can still be changed:
+    its older tasks may run, and it must not block the rest of its stack.
+    """
+    # Imported on first use, here and below, to save memory.
+    from manager.api.services import checked
+
+    async def refusals(some: Sequence[ServiceSpec]) -> list[ShoalError | None]:
+        steps = task_template.effort(*some)
+        return await calculate(steps, lambda: [_refusal(one, config) for one in some])
+
+    for spec, error in zip(specs, await refusals(specs), strict=True):
+        if error is None:
+            continue
+        with contextlib.suppress(NotFound, Invalid):
+            stored = find(spec.name).spec
+            if stored.name == spec.name and any(await refusals([stored])):
+                continue
+        try:
+            await checked(replace(spec, name=spec.name or "unnamed"))
+        except ShoalError:
+            return  # the manager will refuse the request, in the terms of services
+        raise type(error)(f"service {spec.name}: {error}" if spec.name else str(error)) from error
+
+
+def check_log_driver(wanted: LogDriver | None, config: DaemonConfig) -> None:
+    """Raise Invalid or NotSupported if a node would refuse the log options.
+
+    Options without a driver are not checked: they are for the default driver of each node.
+    """
+    if wanted is None or not wanted.name:
+        return
+    from worker.engine.logs import options
+
+    log = LogConfig(type=wanted.name, config=wanted.options)
+    with contextlib.suppress(ShoalError):
+        options.rotation(HostConfig(log_config=options.completed(log, options.default(config))))
+        return
+    options.rotation(HostConfig(log_config=log))  # other nodes may lack the settings of this one
+
+
+def _refusal(spec: ServiceSpec, config: DaemonConfig) -> ShoalError | None:
+    try:
+        check_log_driver(spec.task_template.log_driver, config)
+        _check_task(_task(spec))
+    except ShoalError as error:
+        return error
+    return None
+
+
+def _task(spec: ServiceSpec) -> Task:
+    """Return a task of `spec`, without the settings that each node completes in its own way."""
+    from manager.specs import extensions
+    from manager.specs.swarm_reading import as_swarm_reads
+
+    def is_fixed(value: object) -> bool:
+        return b"{{" not in msgspec.json.encode(value)
+
+    asked = as_swarm_reads(spec).task_template
+    own = asked.container_spec or ContainerSpec()
+    own = replace(
+        own,
+        hostname=own.hostname if is_fixed(own.hostname) else "",
+        env=tuple(filter(is_fixed, own.env)),
+        mounts=tuple(one for one in own.mounts if one.type != "cluster" and is_fixed(one)),
+        devices=extensions.parse_stored(spec).devices,
+    )
+    networks = asked.networks or spec.networks
+    return Task(
+        id="trial",
+        spec=replace(asked, container_spec=own, networks=networks, log_driver=None),
+        status=TaskStatus(state=TaskState.NEW),
+        desired_state=TaskState.RUNNING,
+    )
+
+
+def _check_task(task: Task) -> None:
+    from worker.agent.container_config import plan
+    from worker.engine.config import container_settings, mount_points
+    from worker.network.controller import endpoint_planner
+    from worker.volumes.api_view import LOCAL
+    from worker.volumes.volume_checks import check_new
+
+    body = plan(task, NodeDescription(service_rights=SERVICE_RIGHTS)).body
+    host = container_settings.check_host(body.host_config, _ALL_CAPABILITIES)
+    # The image may have a command.
+    config, _ = container_settings.merged(replace(body, cmd=("program",)), ImageConfig())
+    endpoint_planner.check_dns(host.dns or (), (host.dns_search or ()) + (host.dns_options or ()))
+    for mount in mount_points.mount_requests(config, host):
+        if mount.point.type == "volume":
+            # With only a name, it may be an existing volume of any plugin.
+            driver = mount.driver.removesuffix(":latest") or (LOCAL if mount.options else "")
+            check_new(mount.point.name or "anonymous", driver, dict(mount.options))
