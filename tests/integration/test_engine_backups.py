@@ -298,3 +298,27 @@ async def test_a_linked_file_that_changes_under_restic_spoils_no_snapshot(node, 
     back = {one.name: one.read_bytes() for one in node.node.engine.volumes.path("back").iterdir()}
     assert back == {"index": b"2", "table": b"2", "photo": NOISE}
     assert ((data / "photo").stat().st_nlink, node.leftovers()) == (1, [])
+
+
+async def test_a_change_that_keeps_size_and_mtime_is_backed_up(node, monkeypatch):
+    monkeypatch.setattr(staging_copy, "COLD_BUDGET", 0)
+    await node.do(CREATE)
+    table = await node.volume("db", table=b"1") / "table"
+    os.utime(table, (10**9, 10**9))
+    run, read_all = commands.ResticHost.run, []
+
+    async def noted(self, repository, command):
+        if command.arguments[0] == "backup":
+            read_all.append("--ignore-ctime" not in command.arguments)
+        return await run(self, repository, command)
+
+    monkeypatch.setattr(commands.ResticHost, "run", noted)
+    await node.save("db")
+    await node.save("db")
+    await node.do(LIST)  # the clock for ctimes advances in ticks
+    table.write_bytes(b"2")
+    os.utime(table, (10**9, 10**9))
+    [saved] = (await node.save("db")).snapshots
+    await node.restore(back=saved)
+    assert (node.node.engine.volumes.path("back") / "table").read_bytes() == b"2"
+    assert read_all == [True, False, True]

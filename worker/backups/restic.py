@@ -86,9 +86,17 @@ class Restic:
         return sorted(pairs, key=lambda pair: pair[1].made_at)
 
     async def save(
-        self, directory: Path, snapshot: Snapshot, *, unfinished: bool = False
+        self,
+        directory: Path,
+        snapshot: Snapshot,
+        *,
+        unfinished: bool = False,
+        by_mtime: bool = False,
     ) -> Snapshot:
-        """Back up `directory`, and return `snapshot` with its size and the beginning of its id."""
+        """Back up `directory`, and return `snapshot` with its size and the beginning of its id.
+
+        With `by_mtime`, a new ctime alone does not make restic read a file again.
+        """
         size = await run_in_own_thread(partial(disk_usage, directory))
         path, summary = path_of(snapshot.name), _Message()
 
@@ -103,8 +111,8 @@ class Restic:
 
         arguments = ["backup", "--json", "--cleanup-cache", path]
         arguments += options_for(msgspec.structs.replace(snapshot, size=size))
-        # Only such a snapshot has hard links, which give old files a new ctime each time.
-        arguments += ["--tag", UNFINISHED, "--ignore-ctime"] if unfinished else []
+        arguments += ["--tag", UNFINISHED] if unfinished else []
+        arguments += ["--ignore-ctime"] if by_mtime else []
         try:
             await self._run(Command(arguments, mount=bind(directory, path), on_line=take))
         except ResticFailed:

@@ -10,7 +10,7 @@ room, but can still change: ask `Staged.changed` after reading them.
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import TypeVar
 
@@ -18,7 +18,7 @@ from common.asyncio_tasks import run_in_own_thread, run_in_thread_shielded
 from common.errors import Conflict
 from worker.backups.pause import Disturbed, while_paused, writers
 from worker.backups.scratch import scratch_directory
-from worker.backups.staging_copy import Copy
+from worker.backups.staging_copy import Copy, LastBackup
 from worker.backups.staging_writers import InUse, files_in_use
 from worker.engine.engine import Engine
 from worker.volumes.disk_errors import disk_errors
@@ -39,6 +39,8 @@ class Staged:
         self.directory = copy.tree
         self.paused_s = paused_s
         self.has_links = copy.has_links
+        self.copied_ns = copy.copied_ns
+        self.true_mtimes = copy.true_mtimes
 
     async def changed(self) -> set[Path]:
         """Return the linked files that have changed since the pause, relative to `directory`."""
@@ -47,7 +49,11 @@ class Staged:
 
 @contextlib.asynccontextmanager
 async def staged(
-    engine: Engine, volumes: Sequence[str], pause_s: float, also_copy: Collection[Path] = ()
+    engine: Engine,
+    volumes: Sequence[str],
+    pause_s: float,
+    also_copy: Collection[Path] = (),
+    last: Mapping[str, LastBackup] | None = None,
 ) -> AsyncIterator[Staged]:
     """Within this context, provide a copy of plain `volumes`. Raises ShoalError and OSError.
 
@@ -59,7 +65,7 @@ async def staged(
     async with contextlib.AsyncExitStack() as stack:
         with disk_errors(f"copy {', '.join(volumes)} for a backup"):
             directory = await stack.enter_async_context(scratch_directory(engine, "staged-"))
-            copy = await run_in_thread_shielded(Copy, sources, directory, also_copy)
+            copy = await run_in_thread_shielded(Copy, sources, directory, also_copy, last)
             paused_s = await _fill(engine, volumes, pause_s, copy)
             if records != list(map(engine.volumes.record, volumes)):
                 raise Conflict(f"{' or '.join(volumes)} was removed or replaced during its backup")

@@ -44,6 +44,13 @@ class Stopped(Exception):
     """`Copy.stop` has ended the work."""
 
 
+class LastBackup(NamedTuple):
+    """The times of the copy from which the newest snapshot of a volume was made."""
+
+    copied_ns: int  # when its last pass began
+    unlinked_ns: int  # when its links were gone, which gave the linked files a new ctime
+
+
 class _Linked(NamedTuple):
     """What shows whether a file has changed that is linked instead of copied."""
 
@@ -71,8 +78,14 @@ class Copy:
     """
 
     def __init__(
-        self, sources: Mapping[str, Path], directory: Path, also_copy: Collection[Path] = ()
+        self,
+        sources: Mapping[str, Path],
+        directory: Path,
+        also_copy: Collection[Path] = (),
+        last: Mapping[str, LastBackup] | None = None,
     ) -> None:
+        # The volumes in which each file that has changed since the `last` backup has a newer mtime.
+        self.true_mtimes = dict(last or {})
         self.tree = directory / "tree"
         self.stop = threading.Event()
         self._sources = sources
@@ -98,6 +111,10 @@ class Copy:
     @property
     def has_links(self) -> bool:
         return bool(self._linked)
+
+    @property
+    def copied_ns(self) -> int:
+        return self._in_use.at_ns
 
     def plan(self, in_use: InUse) -> None:
         """Decide which files are linked, and raise ShoalError if the copy would not fit."""
@@ -170,6 +187,7 @@ class Copy:
         self._step(0)
         key = file_key(info)
         if key in self._linked and self._may_link(path, name, info):
+            self._check_mtime(path, info, self._linked[key].ctime_ns)
             self._linked[key] = _Linked.of(info)
         elif self._copied.get(key) != info.st_ctime_ns or key in self._in_use.mapped:
             try:  # O_PATH, because the name may be a FIFO or a device by now
@@ -188,9 +206,19 @@ class Copy:
                     self._copy(key, source, info)
                 elif key not in self._updated and not self._link(source, path, name, info):
                     self._copy(key, source, info)
+                self._check_mtime(path, info)
             finally:
                 os.close(source)
         return key
+
+    def _check_mtime(self, path: str, info: os.stat_result, linked_ns: int = 0) -> None:
+        """Note a file whose mtime hides a change. `linked_ns` is its ctime after our own link."""
+        volume = path.partition("/")[0]
+        if (last := self.true_mtimes.get(volume)) is None or not stat.S_ISREG(info.st_mode):
+            return
+        known_ns = last.unlinked_ns if file_key(info) in self._linked else last.copied_ns
+        if info.st_mtime_ns <= last.copied_ns and info.st_ctime_ns > (linked_ns or known_ns):
+            del self.true_mtimes[volume]
 
     def _may_link(self, path: str, name: str, info: os.stat_result) -> bool:
         """Whether a file is cold. Its ctime does not tell, because each new link changes that."""

@@ -10,6 +10,7 @@ from common.protocol.backups import BackupResult, BackupTask
 from worker.backups.cluster_state import Files, check_cluster, save_cluster
 from worker.backups.restic import Restic
 from worker.backups.restic_container import ResticHost
+from worker.backups.staging_copy import LastBackup
 from worker.backups.volume_checks import check_volumes
 from worker.backups.volume_restores import restore_volumes
 from worker.backups.volume_saves import save_volumes
@@ -19,6 +20,7 @@ class BackupTasks:
     def __init__(self, host: ResticHost, cluster: Files | None = None) -> None:
         self._host = host
         self._cluster = cluster
+        self._last_backups: dict[str, tuple[str, LastBackup]] = {}
 
     async def do(self, task: BackupTask, progress: Callable[[int], None]) -> BackupResult:
         """Do `task`. `progress` gets the number of bytes so far. Raises ShoalError, OSError."""
@@ -32,7 +34,7 @@ class BackupTasks:
                 found = tuple(await restic.snapshots())
                 return BackupResult(snapshots=found, notes=tuple(restic.notes))
             case backups.SAVE:
-                return await save_volumes(restic, task)
+                return await save_volumes(restic, task, self._last_backups)
             case backups.SAVE_CLUSTER if self._cluster is not None:
                 return await save_cluster(restic, task, self._cluster)
             case backups.CHECK_CLUSTER if self._cluster is not None:

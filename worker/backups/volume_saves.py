@@ -1,5 +1,6 @@
 """Backs up volumes as they are at one moment."""
 
+import time
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -10,13 +11,19 @@ from common.model.backups import Snapshot
 from common.protocol.backups import BackupResult, BackupTask, TaskVolume
 from worker.backups.restic import Restic
 from worker.backups.staging import staged
+from worker.backups.staging_copy import LastBackup
 from worker.volumes.volume_service import Volumes
 
 ATTEMPTS = 4
 
 
-async def save_volumes(restic: Restic, task: BackupTask) -> BackupResult:
-    """Make a snapshot of each volume of `task` that is not refused."""
+async def save_volumes(
+    restic: Restic, task: BackupTask, known: dict[str, tuple[str, LastBackup]]
+) -> BackupResult:
+    """Make a snapshot of each volume of `task` that is not refused.
+
+    `known` has the repository and the times of each volume's last backup, and is updated.
+    """
     engine, made_at = restic.host.engine, task.made_at
     if made_at is None:
         raise Invalid("a backup needs a time")
@@ -27,8 +34,11 @@ async def save_volumes(restic: Restic, task: BackupTask) -> BackupResult:
         return BackupResult(refused=refused)
     to_copy: set[Path] = set()
     paused_s = 0.0
+    names, address = [one.name for one in present], task.repository.address
+    before = {name: known.pop(name) for name in names if name in known}
+    last = {name: times for name, (to, times) in before.items() if to == address}
     for _ in range(ATTEMPTS):
-        async with staged(engine, [one.name for one in present], task.pause_s, to_copy) as copy:
+        async with staged(engine, names, task.pause_s, to_copy, last) as copy:
             paused_s = max(paused_s, copy.paused_s)
             empty = await read_in_thread(_without_data, copy.directory, present)
             saved = []
@@ -44,12 +54,20 @@ async def save_volumes(restic: Restic, task: BackupTask) -> BackupResult:
                     plan_id=task.plan_id,
                 )
                 directory = copy.directory / volume.name
-                saved.append(await restic.save(directory, snapshot, unfinished=copy.has_links))
+                # Links give old files a new ctime each time, so restic would read them all.
+                by_mtime = copy.has_links and volume.name in copy.true_mtimes
+                saved.append(
+                    await restic.save(
+                        directory, snapshot, unfinished=copy.has_links, by_mtime=by_mtime
+                    )
+                )
             ids = [one.id for one in saved]
             changed = await copy.changed() if ids and copy.has_links else set()
+        now_ns = time.time_ns()
         if not changed:
             if ids and copy.has_links:
                 await restic.finish(ids)
+            known |= {one.name: (address, LastBackup(copy.copied_ns, now_ns)) for one in saved}
             return BackupResult(
                 snapshots=tuple(saved),
                 refused=refused | empty,
@@ -58,6 +76,7 @@ async def save_volumes(restic: Restic, task: BackupTask) -> BackupResult:
             )
         await restic.discard(ids)
         to_copy |= changed
+        last = {name: one._replace(unlinked_ns=now_ns) for name, one in copy.true_mtimes.items()}
     raise Conflict(
         f"old files such as {min(changed).name} were changed during each of {ATTEMPTS} attempts to "
         "back them up; try again"
