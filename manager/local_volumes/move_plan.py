@@ -23,9 +23,10 @@ from common.model.task import Placement, Task
 from common.model.volume import CopyState
 from manager.local_volumes.changes import Change
 from manager.local_volumes.own_jobs import is_backup_job
+from manager.orchestrator.reconcile_state import has_exited
 from manager.specs import constraint, local_volumes, revisions
 from manager.specs.local_volumes import NamedVolume, Scope, slot_with
-from manager.specs.task_dirty import constraints
+from manager.specs.task_dirty import constraints, is_dirty
 from manager.store.view import Tx, View
 from manager.volume_rules import changes, earlier_homes, homes, records, sharing, users
 from manager.volume_rules.nodes import name_of, removal_of
@@ -284,10 +285,19 @@ def _respecify(
         # Remove tasks with the old spec; the orchestrator creates new ones
         for task in _waiting(tx, service):
             tx.delete(Task, task.id)
+        _keep_results(tx, service, spec.task_template.placement)
     # After a rollback, the tasks must not look for their files on the old node
     changed = revisions.with_earlier_specs(changed, follow)
     before = follow(service.previous_spec) if service.previous_spec is not None else None
     tx.put(replace(changed, previous_spec=before))
+
+
+def _keep_results(tx: Tx, service: Service, placement: Placement | None) -> None:
+    """Keep ended tasks up to date. Otherwise, an update would repeat a migration, for example."""
+    for task in tx.find(Task, service_id=service.id):
+        node = source_of(tx, task.node_id)
+        if has_exited(task) and not is_dirty(service, task, node):
+            tx.put(replace(task, spec=replace(task.spec, placement=placement)))
 
 
 def source_of(view: View, node_id: str) -> Node:

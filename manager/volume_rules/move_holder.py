@@ -19,7 +19,11 @@ def holder_for(move: VolumeMove) -> Service:
 
 
 def keep_move(tx: Tx, move: VolumeMove) -> None:
-    """Keep the move of a deleted service if the new node is the home already."""
+    """Store the `move` of a service that was just deleted in a holder, unless another one has it.
+
+    Once the files are copied, the new node is their home, so the move has to be finished. A move
+    that is still copying, and a restore or its undoing (`swaps`), need no holder.
+    """
     if move.swaps or move.state == "copying":
         return
     if not any(one.volume_move == move for one in tx.find(Service, moved_volume=move.volume)):

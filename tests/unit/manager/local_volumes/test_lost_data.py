@@ -8,7 +8,7 @@ from common.model.extension_labels import SCHEDULE, STACK, VOLUMES
 from common.model.mounts import Mount
 from common.model.node import Availability, Node, NodeState
 from common.model.service import ReplicatedJob, ReplicatedService, Service, ServiceMode
-from common.model.task import ContainerSpec
+from common.model.task import ContainerSpec, RestartPolicy, TaskState
 from common.model.volume import VolumeRecord
 from manager.api import service_warnings
 from manager.diagnosis.problems import all_problems
@@ -347,3 +347,15 @@ async def test_the_volume_of_a_slot_that_was_scaled_away_may_go(disks: Disks) ->
     await disks.delete(copy.node_id, "data-3")
     await disks.update(db, replicas=3)
     assert (len(disks.where(db)), disks.why(db), disks.stale) == (3, "", [])
+
+
+@pytest.mark.parametrize("end", [TaskState.COMPLETE, TaskState.FAILED])
+async def test_a_move_does_not_repeat_a_pinned_command_that_has_ended(disks: Disks, end) -> None:
+    await disks.put_files("n1")
+    disks.world.agents.fails["db:1"] = end
+    once = RestartPolicy(condition="none")
+    seed = await disks.create("seed", constraints=["node.hostname==n1"], restart=once)
+    await disks.move("data", "n2")
+    assert [task.node_id for task in disks.world.tasks(seed.id)] == ["n1"]
+    await disks.update(seed, image="db:next")
+    assert disks.where(seed) == ["n2"]
