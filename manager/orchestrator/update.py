@@ -50,7 +50,7 @@ from manager.specs import defaults
 from manager.specs.defaults import UpdateRules
 from manager.specs.revisions import FAILED_UPDATE, restored_spec, with_revision
 from manager.specs.task_dirty import is_dirty
-from manager.specs.unfit_nodes import lack_something
+from manager.specs.unfit_nodes import CROWDED_OUT, lack_something
 from manager.store.view import View
 from manager.volume_rules.homes import WAITS
 
@@ -275,6 +275,8 @@ def _is_prepared(context: ServiceContext, task_plan: TaskPlan, task: Task) -> bo
     # Stopping the old task does not make the home of its volumes take the new one, and gives no
     # node a plugin or a right.
     if task.waits_for or task.status.err.startswith(WAITS) or lack_something(task.status.err):
+        return False
+    if task.status.err.endswith(CROWDED_OUT):
         return False
     if task.status.err or (soon := deadline(context.now, task.created_at, REASON_AFTER)) is None:
         return True

@@ -326,6 +326,15 @@ class NodeSet:
                 self._infos[task.node_id].note_failure(spec_key(task), when)
             self._touch(task.node_id)
 
+    def has_room_without(self, task_id: str, need: TaskResources) -> bool:
+        """Whether the node of a recorded task would have room for `need` once that has ended."""
+        entry = self._entries[task_id]
+        info = self._infos[entry.node_id]
+        info.hold(entry.need, -1)
+        has_room = info.has_room(need.amount)
+        info.hold(entry.need, 1)
+        return has_room
+
     def frees_ports(self, node_id: str, need: TaskResources) -> bool:
         """Whether the ports in `need` will soon be free on the node.
 

@@ -13,6 +13,7 @@ from manager.scheduler.nodeinfo import NodeInfo, SpecKey, spec_key
 from manager.scheduler.nodeset import NodeSet
 from manager.scheduler.spread import Best, Branch, Rank, descriptors, tree
 from manager.specs.cluster_volumes import mounts
+from manager.store.view import View
 
 # For a task that must be near a service: if at most this many nodes are near the service, only
 # these nodes are searched. The usual search starts with the emptiest nodes of the cluster, which
@@ -235,3 +236,18 @@ def check(nodes: NodeSet, task: Task) -> str:
         return explain(asked, [info])
     nodes.add(task.id, info.id, need)
     return ""
+
+
+def is_crowded_out(view: View, nodes: NodeSet, task: Task) -> bool:
+    """Whether `task` would still lack resources if the task that it replaces were stopped."""
+    slot, need = (
+        view.find(Task, slot=(task.service_id, task.slot or task.node_id)),
+        nodes.demand(task),
+    )
+    old = [one.id for one in slot if one.desired_state.to_run and nodes.has_task(one.id)]
+    if not old or any(nodes.has_room_without(id, need) for id in old):
+        return False
+    # With a cluster volume or a zone, the old task may also keep the new one from other nodes.
+    rules = nodes.placing(task.service_id).must
+    blocks_others = mounts(task.spec) or any(rule.apart and rule.label for rule in rules)
+    return not (blocks_others and any(info.has_room(need.amount) for info in nodes.ready()))

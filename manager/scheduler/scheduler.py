@@ -26,9 +26,10 @@ from manager.scheduler.local_data import place_with_data, second_writer_at
 from manager.scheduler.node_order_cache import NodeOrderCache
 from manager.scheduler.nodeinfo import SpecKey, spec_key
 from manager.scheduler.nodeset import NodeSet
-from manager.scheduler.placement import check, place
+from manager.scheduler.placement import check, is_crowded_out, place
 from manager.specs.cluster_volumes import mounts
 from manager.specs.local_volumes import has_local_data, has_paths, volume_mounts
+from manager.specs.unfit_nodes import CROWDED_OUT, lack_something
 from manager.store.change import Event
 from manager.store.view import Tx, View
 
@@ -364,6 +365,9 @@ class Scheduler:
         If the reason has changed, write it to the task's status.
         """
         self._stuck[task.id] = None
+        lacks_room = "insufficient resources" in reason and not lack_something(reason)
+        if lacks_room and is_crowded_out(tx, self._nodes, task):
+            reason += CROWDED_OUT
         if task.status.err != reason:
             tx.put(replace(task, status=replace(task.status, err=reason, timestamp=now)))
 

@@ -3,6 +3,7 @@
 import re
 
 TOO_SMALL = "too little even without other tasks"
+CROWDED_OUT = "; stopping the old task would not make enough room"
 _LACKS = re.compile(
     r"missing plugin on|service_rights does not allow|missing network configuration on"
     r"|unsupported platform on|no WireGuard in the kernel|release too old for"

@@ -237,3 +237,20 @@ async def test_stop_first_keeps_the_old_task_if_even_empty_nodes_would_refuse_th
     await full_world.update(web, image="web:2", task=task)
     await full_world.state(web, "paused")
     assert full_world.images(web) == ["web:1"]
+
+
+@pytest.mark.parametrize("global_", [False, True])
+async def test_stop_first_keeps_the_old_task_while_others_leave_no_room_for_the_new(
+    full_world: World, global_: bool
+) -> None:
+    size: dict[str, Any] = {"constraints": ["node.id==n1"], "memory": 3 * build.GIB}
+    web = await full_world.create(global_=global_, **size)
+    other = await full_world.create("other", **size)
+    await full_world.all_running(web, 1)
+    await full_world.all_running(other, 1)
+    more = build.task_spec(memory=6 * build.GIB).resources
+    await full_world.update(web, image="web:2", task={"resources": more})
+    await asyncio.sleep(60)
+    assert full_world.images(web) == ["web:1"]
+    await full_world.services.remove(other.id)
+    await full_world.all_running(web, 1, "web:2")
