@@ -9,7 +9,7 @@ from common.model.task import Task, TaskState
 from common.model.volume import VolumeRecord, is_path
 from manager.scheduler.nodeinfo import NodeInfo, spec_key
 from manager.scheduler.nodeset import NodeSet, is_ready
-from manager.scheduler.placement import place
+from manager.scheduler.placement import is_crowded_out, place
 from manager.specs import constraint, defaults, local_volumes
 from manager.specs.local_volumes import HOME, Scope
 from manager.specs.task_dirty import constraints
@@ -142,10 +142,12 @@ def _may_leave(
     # `reason` comes from `nodes`, which may lag behind `view`. The unread event brings a retry.
     if not any(info.node is not None and is_ready(info.node) for info in _infos(nodes, ids)):
         return False
+    if lack_something(reason) or is_crowded_out(view, nodes, task):
+        return True
     # What the home lacks may be held by the task before this one, which stops first.
     before = view.find(Task, slot=(service.id, task.slot))
     starts_first = defaults.update_rules(service.spec.update_config).start_first
-    return lack_something(reason) or not any(
+    return not any(
         other.node_id in ids
         and (other.status.state.on_node or nodes.has_task(other.id))
         and not (starts_first and other.desired_state.to_run)
@@ -199,12 +201,19 @@ def _place_as_before(
     placed, reason = place(nodes, [task], now, among=last)
     if placed:
         return placed[task.id], ""
-    if lack_something(reason) or obstacle(view, before.node_id, task.spec):
-        return None
-    # What the node lacks may be held by the task before this one. A spare node has no files.
     is_there = before.status.state.on_node or nodes.has_task(before.id)
+    if not is_there or obstacle(view, before.node_id, task.spec):
+        return None
+    if not _has_files(view, service, before):
+        return None
+    # A spare node has no files, and waiting costs little while the task before this one serves.
+    if before.desired_state.to_run and sharing.policy(view, service) == HOME:
+        return "", reason
+    if lack_something(reason) or is_crowded_out(view, nodes, task):
+        return None
+    # What the node lacks may be held by the task before this one.
     stops_first = task.desired_state is TaskState.READY or not before.desired_state.to_run
-    return ("", reason) if is_there and stops_first and _has_files(view, service, before) else None
+    return ("", reason) if stops_first else None
 
 
 def _has_files(view: View, service: Service, task: Task) -> bool:

@@ -8,7 +8,7 @@ from common.ids import Ids
 from common.model.extension_labels import VOLUMES
 from common.model.mounts import Mount
 from common.model.node import Availability, NodeState
-from common.model.service import Service
+from common.model.service import Service, UpdateConfig
 from common.model.task import ContainerSpec, Placement
 from manager.allocator.allocator import Allocator
 from manager.scheduler.scheduler import Scheduler
@@ -219,3 +219,16 @@ async def test_a_move_names_the_read_only_bind_mounts_that_the_new_node_needs(di
     await disks.rest()
     [note] = [s for s in await disks.move("data", other(*disks.where(db))) if "bind mounts" in s]
     assert note.startswith("db needs /srv/db.conf on ")
+
+
+@pytest.mark.parametrize("labels", [{VOLUMES: "per-node"}, {VOLUMES: "anywhere"}])
+async def test_start_first_takes_a_replica_from_its_files_only_if_allowed(disks: Disks, labels):
+    first = UpdateConfig(order="start-first")
+    db = await disks.create(replicas=2, max_replicas=1, labels=labels, update=first)
+    places = disks.where(db)
+    await disks.update(db, image="db:next")
+    if labels[VOLUMES] == "per-node":
+        assert "--update-order stop-first db" in disks.why(db)
+        await disks.update(db, update_config=UpdateConfig(order="stop-first"))
+        assert disks.where(db) == places
+    assert disks.world.images(db) == ["db:next"] * 2
