@@ -318,6 +318,8 @@ def _of_service(
             yield _of_volumes(service, finding)
         if finding := volume_problems.without_backups(service):
             yield _of_volumes(service, finding)
+    if finding := volume_problems.without_backup_job(view, service):
+        yield _of_volumes(service, finding)
     for loss in unnamed_volumes.of_tasks(service.spec, tasks):
         yield _advised(service, loss.text, Advice((loss.reason,), (loss.remedy,)), None, "warning")
     if service.spec.mode.global_ is not None and status.desired_tasks:

@@ -2,16 +2,20 @@
 
 from common.disk.reserve import DISK_FULL, MANAGER_PAUSED
 from common.model import extension_labels
+from common.model.caller import restricted_caller
 from common.model.node import GONE, Availability, Node, NodeState
 from common.model.remedy import OR, Remedy, Words, command, joined
 from common.model.service import Service
 from common.model.task import Task, TaskSpec
 from common.model.volume import VolumeCopy, is_path
 from manager.diagnosis.advice import update
-from manager.specs import constraint, local_volumes
+from manager.specs import constraint, extensions, local_volumes
+from manager.specs.backup_names import backup_name
+from manager.specs.backup_template import template_of
 from manager.specs.local_volumes import Scope
 from manager.specs.task_dirty import constraints
 from manager.store.view import View
+from manager.volume_backups.backup_jobs import is_behind, job_of
 from manager.volume_rules import hazards, homes, nodes, records, sharing, users
 from manager.volume_rules.hazards import SHOWN_MAX, Finding
 from manager.volume_rules.homes import Location
@@ -248,3 +252,29 @@ def without_backups(service: Service) -> Finding | None:
         return None
     text = f"gets no backups of {', '.join(left_out)}"
     return Finding(text, "change the service", tuple(left_out.values()))
+
+
+def without_backup_job(view: View, service: Service) -> Finding | None:
+    """Return why the job that the label shoal.backup asks for is missing or outdated."""
+    backup = extensions.parse_stored(service.spec).backup
+    if backup is None or local_volumes.backup_obstacle(service):
+        return None
+    name, template = backup_name(service.spec.name), template_of(view, service)
+    is_of_stack = template and users.stack_of(template.spec) == users.stack_of(service.spec)
+    if not is_of_stack and (caller := restricted_caller()) and not caller.has_stack(""):
+        return None  # both jobs may exist where the caller cannot see them
+    job = job_of(view, service.spec.name, name)
+    text = "has no backup job" if job is None else "has an outdated backup job"
+    if template is None:
+        remedy = "create it, or name another one: " + update(service, "--backup-by", "JOB")
+        return Finding(text, remedy, (f"the job {backup.by} does not exist",))
+    if not is_behind(view, service, template, job):
+        return None
+    if job is None and any(not one.pending_delete for one in view.find(Service, name=name.lower())):
+        reason = f"another service has the name {name}"
+        return Finding(text, "give that service another name", (reason,))
+    return Finding(
+        text,
+        'correct what the leader has logged after "cannot back up service"',
+        (f"the cluster cannot make {name} from {template.spec.name}",),
+    )

@@ -14,7 +14,8 @@ from msgspec.structs import replace
 
 from common.errors import ShoalError
 from common.ids import Ids
-from common.model.service import Service
+from common.model.extension_labels import SCHEDULE
+from common.model.service import Service, ServiceSpec
 from common.model.task import Task
 from common.model.volume import CopyState, VolumeHome, VolumeRecord
 from manager.api.services import put_changed, put_new
@@ -23,6 +24,7 @@ from manager.specs import extensions, local_volumes
 from manager.specs.backup_names import backup_name
 from manager.specs.backup_template import template_of
 from manager.specs.sight import stack_of_service
+from manager.specs.task_dirty import constraints
 from manager.store.store import Event, Tx, View
 from manager.store.watch import Kinds
 from manager.volume_backups.backup_spec import backup_job, volumes_of
@@ -163,6 +165,22 @@ class BackupJobs:
             task = replace(spec.task_template, force_update=forced)
             job = put_changed(tx, job, replace(spec, task_template=task), now)
         tx.put(replace(job, credentials=template.credentials))
+
+
+def is_behind(view: View, service: Service, template: Service, job: Service | None) -> bool:
+    """Whether the loop should have created `job`, or changed its nodes, volumes or schedule."""
+    volumes, nodes = volumes_of(service, job), _nodes(view, service)
+    if not nodes or not volumes or _lacks_files(view, service, volumes):
+        return False
+    if job is None:
+        return True
+    wanted = backup_job(service, template.spec, nodes, job)
+    return _coverage(job.spec) != _coverage(wanted)
+
+
+def _coverage(job: ServiceSpec) -> tuple[object, ...]:
+    volumes = {mount.source for mount in local_volumes.volume_mounts(job.task_template)}
+    return constraints(job.task_template), volumes, job.labels.get(SCHEDULE)
 
 
 def job_of(view: View, service: str, name: str) -> Service | None:

@@ -26,6 +26,7 @@ from common.model.service import (
 from common.model.task import ContainerSpec, TaskState
 from common.protocol.exec import ExecRequest
 from manager import leader_loops
+from manager.diagnosis.problems import all_problems
 from manager.orchestrator.cron_jobs import CronJobs
 from manager.specs import extensions
 from manager.specs.task_dirty import constraints
@@ -308,3 +309,32 @@ async def test_the_command_before_a_backup_is_not_left_out_while_a_task_starts()
     # A task on a lost node keeps its last state.
     await store.update(lambda tx: tx.put(replace(task, desired_state=TaskState.SHUTDOWN)))
     await commands.run_in(db, "dump")
+
+
+async def why(world: World) -> str:
+    await asyncio.sleep(30)
+    return "".join(f"{p.text}: {p.reasons[0]}" for p in all_problems(world.store.view(), [], []))
+
+
+async def test_a_backup_job_that_cannot_be_created_is_a_problem(world: World) -> None:
+    namesake = await world.create("db-backup")
+    await world.create("db", **database_settings())
+    assert await why(world) == "has no backup job: the job restic does not exist"
+    await world.services.create(backup_template())
+    assert await why(world) == "has no backup job: another service has the name db-backup"
+    await world.services.remove(namesake.id)
+    assert await why(world) == ""
+
+
+async def test_a_backup_job_that_cannot_follow_its_service_is_a_problem(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(*_: object) -> None:
+        raise Invalid("refused")
+
+    await world.services.create(backup_template())
+    db = await world.create("db", **database_settings())
+    assert await why(world) == ""
+    monkeypatch.setattr("manager.volume_backups.backup_jobs.put_changed", refuse)
+    await world.update(db, labels=HOURLY | {"shoal.backup": "@daily"})
+    assert (await why(world)).startswith("has an outdated backup job")

@@ -126,6 +126,7 @@ async def test_restored_volumes_replace_the_old_volumes(cluster: Restoring) -> N
     assert not cluster.world.store.view().find(Service, name="db-restore")
 
 
+@pytest.mark.usefixtures("world")  # it creates the backup job
 async def test_a_failed_restore_changes_nothing(cluster: Restoring) -> None:
     service = await cluster.service()
     cluster.world.agents.fails["restic:1"] = TaskState.FAILED
@@ -200,6 +201,7 @@ async def test_a_restore_goes_on_without_its_client(cluster: Restoring) -> None:
 
 
 @pytest.mark.parametrize("is_cancelled", [True, False], ids=["cancelled", "leader lost"])
+@pytest.mark.usefixtures("world")  # it creates the backup job
 async def test_an_interrupted_restore_leaves_nothing(cluster: Restoring, is_cancelled) -> None:
     service = await cluster.service()
     await cluster.start_and_leave()
