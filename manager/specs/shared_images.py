@@ -24,6 +24,13 @@ class NeededImages:
         names = names.union(*(filter(is_shared, one.images) for one in view.all(Deployment)))
         return {name.digest: name for name in map(parse, sorted(names)) if name.digest}
 
+    def in_use(self) -> dict[str, Reference]:
+        """Return the images in the current specs of the services that `of` has last read."""
+        specs = (
+            one.spec.task_template for one, _ in self._known.values() if not one.pending_delete
+        )
+        return {name.digest: name for name in map(parse, _shared(specs)) if name.digest}
+
     def _read(self, service: Service) -> tuple[Service, frozenset[str]]:
         known = self._known.get(service.id)
         if known is not None and known[0] is service:

@@ -200,6 +200,7 @@ class ClusterMembership:
             *copies,
             *self.lock.failures.warnings,
             *(self.manager.warnings if self.manager else ()),
+            *(self.images.warnings if self.manager else ()),
         )
 
     def _leader(self) -> str:

@@ -45,6 +45,7 @@ NAME_S = 5.0  # timeout for looking up an image name on another manager
 CHECK_S = 600.0  # how often a manager looks at all its copies
 PAUSE_S = 1.0  # shortest time between two looks at the store
 RETRY_MAX_S = 60.0
+WARN_S = 120.0  # a missing image is reported after this time
 HOLD_S = 120.0  # a manager has this long to fetch an image, plus the time at SLOWEST
 HAND_OVER_S = 20.0  # a demotion waits this long for copies; clients give up after a minute
 SLOWEST = 250_000  # bytes a second
@@ -82,6 +83,18 @@ class ImageHolder:
         self._clock = clock
         self._rng = rng
         self._lacking: dict[str, tuple[type[ShoalError], float]] = {}  # why, and since when
+        # Only these get a warning: for a lost image of an earlier revision, there is no remedy.
+        self._in_use: dict[str, Reference] = {}
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """Return a warning for each image that has been missing for a while."""
+        return tuple(
+            f"this manager lacks the shared image {self._in_use[digest].familiar}: "
+            + ("deploy or share it again" if kind is NotFound else "its log says why")
+            for digest, (kind, since) in sorted(self._lacking.items())
+            if digest in self._in_use and self._now() - since >= WARN_S
+        )
 
     async def share(self, manager: Manager, name: Reference) -> list[str]:
         """Bring an image to a majority of the managers, and return the names of those that have it.
@@ -278,10 +291,10 @@ class ImageHolder:
             try:
                 await self._hold(manager, names[digest])
                 checked[digest] = self._now()
-                self._lacking.pop(digest, None)
             except ShoalError as error:
                 if self._is_lost(digest, error):
                     checked[digest] = self._now()
+        self._in_use = needed.in_use() if self._lacking else {}
         if may_remove:
             gone = await self._images.shared.expire(names, self._now())
             await self._images.forget_shared(gone, self._users)
@@ -301,9 +314,11 @@ class ImageHolder:
         nodes = sorted(others, key=lambda node: node.node_id != sender)
         source = self._images.shared_source(name, nodes, partial(ask, self._client))
         try:
-            return await self._images.shared.hold(name, source, self._now())
+            size = await self._images.shared.hold(name, source, self._now())
         except OSError as error:
             raise Unavailable(f"cannot store {name.familiar}: {describe(error)}") from error
+        self._lacking.pop(name.digest or "", None)
+        return size
 
     def _nodes(self, manager: Manager) -> list[ImagePeer]:
         """Return the other managers, and then some workers."""

@@ -105,3 +105,20 @@ async def test_a_lost_image_is_logged_once_and_then_rarely_asked_for(
         world.now_s = CHECK_S + 60 * minute
         await world.shim._reconcile(world.manager, needed, checked)
     assert (len(logged), world.looks) == (1, 3)
+
+
+@pytest.mark.parametrize("in_use", [{NAME.digest: NAME}, {}], ids=["current", "earlier revision"])
+async def test_a_manager_warns_while_it_lacks_the_image_of_a_service(
+    monkeypatch: pytest.MonkeyPatch, in_use: dict[str, Any]
+) -> None:
+    world, needed = World("m1"), image_holder.NeededImages()
+    monkeypatch.setattr(needed, "in_use", lambda: in_use)
+    world.holders.clear()
+    with pytest.raises(Unavailable):
+        await world.shim._reconcile(world.manager, needed, {})
+    assert not world.shim.warnings
+    world.now_s = CHECK_S
+    assert len(world.shim.warnings) == len(in_use)
+    world.holders.add("m1")
+    await world.shim.share(world.manager, NAME)
+    assert not world.shim.warnings
