@@ -3,6 +3,7 @@
 import asyncio
 import subprocess
 from collections.abc import Iterable
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -268,3 +269,18 @@ async def test_the_gateway_of_an_open_bridge_keeps_its_containers_apart(make_lab
         route = ("ip", "route", "add", address_on(other, "open"), "via", "172.23.0.1")
         sh("nsenter", f"--net={one.netns}", *route)
     await reaches(a.netns, [f"{lab.nodes[0].address}:8080"], f"{address_on(b, 'open')}:80")
+
+
+@pytest.mark.skipif(not Path("/proc/sys/net/bridge").exists(), reason="needs br_netfilter")
+@pytest.mark.parametrize("filtered", [0, 1])
+async def test_containers_reach_published_ports_on_their_own_bridge(
+    make_lab: MakeLab, filtered: int
+) -> None:
+    lab = await make_lab(1)
+    (node,) = lab.nodes
+    setting = f"net.bridge.bridge-nf-call-iptables={filtered}"
+    sh("ip", "netns", "exec", node.netns, "sysctl", "-qw", setting)
+    await create_network(lab, "front", "172.20.0.0/24")
+    web, other = await box(lab, "web", "front", ports=WEB), await box(lab, "other", "front")
+    for client in (other, web):
+        assert await ask(client.netns, node.address, 8080) == {"web": 1}, client.id

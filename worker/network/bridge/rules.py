@@ -161,8 +161,12 @@ def _leave(table: str, bridge: BridgeRule, own: Sequence[str]) -> list[Message]:
         ),
         nft.add_rule(table, "post", *translated, *expr.local(source=True), *to_bridge, masquerade),
     ]
-    if bridge.masquerade and bridge.subnet:
-        inside = expr.from_subnet(bridge.subnet)
+    if bridge.subnet is None:
+        return found
+    inside = expr.from_subnet(bridge.subnet)
+    # If bridge-nf-call-iptables is 1, packets from the same bridge have no incoming link here.
+    found.append(nft.add_rule(table, "post", *translated, *inside, *to_bridge, masquerade))
+    if bridge.masquerade:
         elsewhere = [
             part for name in (bridge.link, *own[1:]) for part in expr.outgoing(name, unequal=True)
         ]

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from ipaddress import IPv4Interface, IPv6Interface, ip_interface
 
 from common.errors import Conflict, NotFound, ShoalError, Unavailable
-from worker.network import ipv6_forwarding
+from worker.network import ipv6_forwarding, netns
 from worker.network.bridge.rules import BridgeRule, ruleset
 from worker.network.drift import Drift, KernelFact, compare
 from worker.network.host_settings import HostSettings
@@ -415,6 +415,11 @@ class Bridges:
         if not self._networks[network_id].talk:
             near = rtnl.parse_link(self._home.ask(rtnl.get_link(port))).index
             self._home.send([rtnl.set_isolated(near, True)])
+        elif netns.read_sysctl("net/bridge/bridge-nf-call-iptables") == "1":
+            # Requests to the container's own published ports are now bridged instead of routed.
+            # Without need, the mode stays off, because it also returns the container's broadcasts.
+            near = rtnl.parse_link(self._home.ask(rtnl.get_link(port))).index
+            self._home.send([rtnl.set_hairpin(near, True)])
 
     def create_link(self, endpoint: Endpoint, namespace: int) -> None:
         """Create the macvlan or ipvlan link of `endpoint` in `namespace`, a descriptor.

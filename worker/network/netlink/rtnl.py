@@ -67,7 +67,7 @@ _LINK_PARENT, _CHILD_MODE = 5, 1
 _MACVLAN_MODES = {"private": 1, "vepa": 2, "bridge": 4, "passthru": 8}
 _IPVLAN_MODES = {"l2": 0, "l3": 1, "l3s": 2}
 _VXLAN_ID, _VXLAN_LOCAL, _VXLAN_LEARNING, _VXLAN_PROXY, _VXLAN_PORT = 1, 4, 7, 11, 15
-_PORT_LEARNING, _PORT_ISOLATED = 8, 33
+_PORT_HAIRPIN, _PORT_LEARNING, _PORT_ISOLATED = 4, 8, 33
 # First interface number for links that are created in one namespace for another. Old kernels (6.1)
 # refuse a number that is in use in the creator's namespace. Ordinary links never get such high
 # numbers.
@@ -329,18 +329,22 @@ def set_isolated(index: int, on: bool) -> Message:
 
     Isolated ports of a bridge cannot reach each other.
     """
-    body = _IFINFO.pack(AF_BRIDGE, 0, index, 0, 0)
-    return Message(
-        SETLINK, NLM_F_REQUEST, body + attributes({_LINK_PROTINFO: {_PORT_ISOLATED: u8(on)}})
-    )
+    return _set_port_flag(index, _PORT_ISOLATED, on)
+
+
+def set_hairpin(index: int, on: bool) -> Message:
+    """Return the netlink message for `bridge link set dev INDEX hairpin on`, or `off`."""
+    return _set_port_flag(index, _PORT_HAIRPIN, on)
 
 
 def set_learning(index: int, on: bool) -> Message:
     """Return the netlink message for `bridge link set dev INDEX learning on`, or `off`."""
+    return _set_port_flag(index, _PORT_LEARNING, on)
+
+
+def _set_port_flag(index: int, flag: int, on: bool) -> Message:
     body = _IFINFO.pack(AF_BRIDGE, 0, index, 0, 0)
-    return Message(
-        SETLINK, NLM_F_REQUEST, body + attributes({_LINK_PROTINFO: {_PORT_LEARNING: u8(on)}})
-    )
+    return Message(SETLINK, NLM_F_REQUEST, body + attributes({_LINK_PROTINFO: {flag: u8(on)}}))
 
 
 def del_link(name: str) -> Message:
