@@ -1,6 +1,7 @@
 """Turns failures of repeated work into a warning of the node, but only if they last."""
 
 import asyncio
+from collections.abc import Callable
 
 from common.errors import describe
 
@@ -11,12 +12,14 @@ _TEXT_MAX = 400
 class LastingFailures:
     """The failures of one kind of work. `key` says for what it is done, such as a container."""
 
-    def __init__(self) -> None:
+    def __init__(self, now: Callable[[], float] | None = None) -> None:
+        """`now` is the clock for a thread without an event loop."""
+        self._now = now
         self.since: dict[str, float] = {}  # time of the first failure in a row, by key
         self._lasting: dict[str, str] = {}
 
     def failed(self, text: str, error: BaseException, key: str = "") -> None:
-        now = asyncio.get_running_loop().time()
+        now = self._now() if self._now else asyncio.get_running_loop().time()
         if now - self.since.setdefault(key, now) >= LASTING_S:
             self._lasting.setdefault(key, f"{text}: {describe(error)}"[:_TEXT_MAX])
 

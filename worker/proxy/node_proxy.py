@@ -24,6 +24,7 @@ from common.errors import Unavailable
 from common.model.routes import PROXY
 from common.protocol.routes import RouteChange
 from common.waiting import wait_set
+from worker.lasting_failures import LastingFailures
 from worker.proxy import container, haproxy_config, plan, statistics
 from worker.proxy.control import Control, NotRunning
 from worker.proxy.plan import State, Wanted
@@ -53,7 +54,7 @@ class NodeProxy:
     def __init__(self, directory: Path) -> None:
         self.control = Control(directory)
         self.lags = False  # whether HAProxy may be running with an older table
-        self.warnings: tuple[str, ...] = ()  # for the node's description
+        self._failures = LastingFailures()
         self._saved = directory / "state"
         self._table = RouteTable()
         self._checked = Checked()
@@ -63,6 +64,10 @@ class NodeProxy:
         self._is_known = asyncio.Event()  # whether a manager has sent the table
         self._changed = asyncio.Event()
         self._settled = asyncio.Event()  # whether HAProxy has the table, or cannot get it now
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        return self._failures.warnings
 
     async def take(self, change: RouteChange) -> None:
         """Apply `change`, and wait until HAProxy has it, but at most `SETTLE_S` seconds."""
@@ -111,14 +116,15 @@ class NodeProxy:
                 async with self._lock:
                     await self._update()
                 backoff.reset()
-                pause_s, self.lags, self.warnings = CHECK_S, self._changed.is_set(), ()
+                pause_s, self.lags = CHECK_S, self._changed.is_set()
+                self._failures.clear()
             except NotRunning:
-                self._worker, pause_s, self.lags, self.warnings = None, CHECK_S, False, ()
+                self._worker, pause_s, self.lags = None, CHECK_S, False
+                self._failures.clear()
             except (Unavailable, OSError) as error:
                 log.warning("cannot give the routes to the proxy: %s", error)
-                # The first reason stays, because each new description needs a new session.
-                self.warnings = self.warnings or (
-                    f"the proxy may have outdated routes, tasks and certificates: {error}",
+                self._failures.failed(
+                    "the proxy may have outdated routes, tasks and certificates", error
                 )
                 pause_s = backoff.next_s()
             if not self._changed.is_set():

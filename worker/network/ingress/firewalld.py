@@ -11,8 +11,11 @@ import json
 import logging
 import subprocess
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from time import monotonic
 
 from common import programs
+from common.errors import Unavailable
+from worker.lasting_failures import LastingFailures
 from worker.network.drift import KernelFact
 from worker.network.netlink import nft
 from worker.network.netlink.connection import Channel
@@ -73,7 +76,12 @@ class Firewalld:
         self._trusted: set[str] = set()  # links of Shoal in firewalld's zone `trusted`
         self._refused: set[str] = set()  # links that firewalld did not accept
         self._error = ""  # error of the last request; the same error is not logged twice in a row
-        self.warnings: tuple[str, ...] = ()
+        self._blocked: tuple[str, ...] = ()  # warnings, according to firewalld's last answers
+        self._silence = LastingFailures(monotonic)
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        return self._silence.warnings or self._blocked
 
     def admit(self) -> None:
         """Add Shoal's links to firewalld's trusted zone, and remove those that are not needed.
@@ -81,17 +89,12 @@ class Firewalld:
         Set `warnings` if firewalld still blocks packets that it should accept. If firewalld does
         not run, nothing happens.
         """
-        self.warnings = tuple(self._admit(self._zones())) if self._runs() else ()
+        if (zones := self._zones()) is not None:
+            self._blocked = tuple(self._admit(zones))
 
-    def _admit(self, zones: Mapping[str, str] | None) -> Iterator[str]:
+    def _admit(self, zones: Mapping[str, str]) -> Iterator[str]:
         """Change the trusted zone, and yield the warnings. `zones`: the result of `_zones`."""
         wanted = self._wanted()
-        if zones is None:
-            yield (
-                "the firewall of this machine (firewalld) rejects packets to and from "
-                "containers, and does not answer; run: systemctl restart firewalld"
-            )
-            return
         for link in self._trusted - wanted:
             self._ask("zone", "removeInterface", "ss", _ZONE, link)
         self._trusted = {link for link in wanted if zones.get(link) == _ZONE}
@@ -132,13 +135,12 @@ class Firewalld:
         firewalld rejects packets that are forwarded from or to such links. Links that firewalld
         refused to add to a zone are left out, and tried again here. Also update `warnings`.
         """
-        if not self._runs():
-            self.warnings = ()
+        was_silent = bool(self._silence.since)
+        if (zones := self._zones()) is None:
             return set()
-        zones = self._zones()
-        links = set() if zones is None else without_zone(self._wanted() - self._refused, zones)
-        if zones is None or self.warnings or self._refused:
-            self.warnings = tuple(self._admit(zones))
+        links = without_zone(self._wanted() - self._refused, zones)
+        if was_silent or self._blocked or self._refused:
+            self._blocked = tuple(self._admit(zones))
         return {("zone", link) for link in links}
 
     def withdraw(self) -> None:
@@ -160,9 +162,19 @@ class Firewalld:
         return any(chain.table == TABLE for chain in nft.base_chains(self._channel))
 
     def _zones(self) -> dict[str, str] | None:
-        """Return interface -> zone, or None if firewalld does not answer."""
-        answer = self._ask("zone", "getActiveZones")
-        return None if answer is None else zones_of(answer)
+        """Return interface -> zone, or None if firewalld does not run or does not answer."""
+        if not self._runs():
+            self._silence.clear()
+            self._blocked = ()
+            return None
+        if (answer := self._ask("zone", "getActiveZones")) is None:
+            self._silence.failed(
+                "the firewall of this machine (firewalld) may reject packets of containers",
+                Unavailable("it does not answer; run: systemctl restart firewalld"),
+            )
+            return None
+        self._silence.clear()
+        return zones_of(answer)
 
     def _ask(self, part: str, method: str, *arguments: str) -> str | None:
         """Call a method of firewalld, and return its answer in JSON; None after an error."""

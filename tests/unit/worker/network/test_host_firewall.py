@@ -9,6 +9,7 @@ from typing import cast
 import pytest
 
 from common import programs
+from worker.lasting_failures import LASTING_S
 from worker.network.ingress import firewalld, host_firewall
 from worker.network.ingress.host_firewall import BlockingChain, Firewall, Pass
 from worker.network.netlink import nft
@@ -261,6 +262,8 @@ def test_firewalld_is_asked_again_and_its_warnings_follow(monkeypatch: pytest.Mo
         trusted.extend(arguments[2:])
         return json.dumps({"data": [{"trusted": {"interfaces": trusted}}]})
 
+    now = 0.0
+    monkeypatch.setattr(firewalld, "monotonic", lambda: now)
     wall = firewalld.Firewalld(cast(Channel, None), "shoal0", dict)
     monkeypatch.setattr(wall, "_runs", lambda: True)
     monkeypatch.setattr(wall, "_ask", ask)
@@ -269,6 +272,8 @@ def test_firewalld_is_asked_again_and_its_warnings_follow(monkeypatch: pytest.Mo
     failing.clear()
     assert (wall.missing(), wall.warnings, trusted) == (set(), (), ["shoal0+"])
     failing.add("getActiveZones")
+    assert (wall.missing(), wall.warnings) == (set(), ())
+    now += LASTING_S
     assert (wall.missing(), len(wall.warnings)) == (set(), 1)
     monkeypatch.setattr(wall, "_runs", lambda: False)
     assert (wall.missing(), wall.warnings) == (set(), ())

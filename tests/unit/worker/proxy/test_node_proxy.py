@@ -9,6 +9,7 @@ import pytest
 
 from common.errors import Unavailable
 from common.protocol.routes import RouteChange
+from worker.lasting_failures import LASTING_S
 from worker.proxy.control import NotRunning
 from worker.proxy.node_proxy import NodeProxy
 
@@ -28,7 +29,10 @@ async def test_a_node_warns_while_its_proxy_lacks_the_routes(
     async with asyncio.TaskGroup() as group:
         running = group.create_task(proxy.run())
         assert await warnings_after(None) == ()
-        (warning,) = await warnings_after(OSError(errno.ENOSPC, "No space left on device"))
+        full = OSError(errno.ENOSPC, "No space left on device")
+        assert await warnings_after(full) == ()
+        await asyncio.sleep(LASTING_S + 1)  # in virtual time
+        (warning,) = await warnings_after(full)
         assert "No space left on device" in warning
         assert await warnings_after(Unavailable("HAProxy does not reload")) == (warning,)
         assert await warnings_after(end) == ()
