@@ -324,6 +324,7 @@ class NetworkAttachment(Model, frozen=True, kw_only=True):
     options: dict[str, str] = {}
     config: str = ""
     encrypted: bool = False
+    internal: bool = False  # always False if the cluster worked as a release before 0.4.0
 
 
 class VolumeAttachment(Model, frozen=True, kw_only=True):

@@ -146,7 +146,7 @@ SHOWN: dict[type[Struct], Fields] = {kind: WRITTEN[kind] for kind in _AS_WRITTEN
     task.ContainerStatus: Fields("container_id pid exit_code"),
     task.PortStatus: Fields("ports"),
     task.NetworkAttachment: Fields(
-        "network_id network_name addresses mac aliases encrypted", "options config"
+        "network_id network_name addresses mac aliases encrypted internal", "options config"
     ),
     network.Network: Fields(f"{_OBJECT} spec vni ipam pending_delete", "allocation_error"),
     network.NetworkSpec: Fields(

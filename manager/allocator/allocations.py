@@ -22,6 +22,7 @@ from common.model.network import IPAM, ON_EVERY_NODE, Network
 from common.model.node import Node
 from common.model.service import Endpoint, EndpointSpec, Service, VirtualIP
 from common.model.task import NetworkAttachment, NetworkAttachmentConfig, Task
+from common.releases import is_older
 from manager.allocator.host_networks import HostRange, widest
 from manager.allocator.ipam import (
     SIZE6,
@@ -42,6 +43,7 @@ from manager.allocator.port_allocator import Ports, PortTaken
 from manager.allocator.vni import node_indexes, requested_vni, vnis
 from manager.control.chunked import for_each_in_chunks
 from manager.specs.defaults import endpoint_ports
+from manager.specs.node_release import INTERNAL_MARKS
 from manager.store.view import View
 
 log = limited_logger(__name__)
@@ -308,6 +310,10 @@ class AllocationState:
             for network, _ in wishes:
                 self._release(task.id, network.id)
             raise
+        if any(one.internal for one in found) and any(
+            is_older(cluster.release, INTERNAL_MARKS) for cluster in view.find(Cluster)
+        ):
+            found = tuple(replace(one, internal=False) for one in found)
         return tuple(map(_as_proxy, found)) if routes.is_proxy(task) else found
 
     def release_task(self, task: Task) -> Iterator[Hashable]:
@@ -464,4 +470,5 @@ def _attachment(
         options=wish.driver_opts,
         config=(network.spec.config_from or {}).get("Network", ""),
         encrypted=network.spec.encrypted,
+        internal=network.spec.internal,
     )

@@ -1,8 +1,8 @@
 """Decides whether a task still matches the spec of its service.
 
 The rule is Swarm's, but a change of the endpoint mode, or of ports that are published on all nodes,
-needs no new tasks: these are just entries in network tables (but see `_is_unreachable`). If a
-client writes out a default value, this is not a change.
+needs no new tasks: these are just entries in network tables (but see `_is_unreachable` and
+`_keeps_way_out`). If a client writes out a default value, this is not a change.
 """
 
 from collections.abc import Sequence
@@ -11,7 +11,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from common.docker.privileges import non_default_fields
-from common.model import route_label
+from common.model import route_label, routes
 from common.model.base import Model
 from common.model.mounts import Mount
 from common.model.node import Node
@@ -32,9 +32,9 @@ def is_dirty(service: Service, task: Task, node: Node | None) -> bool:
         return True
     if task.spec_version is not None and task.spec_version == service.spec_version:
         return False
-    if _ports(task.ports) != _ports(defaults.host_ports(service.spec)) or _is_unreachable(
-        service, task
-    ):
+    if _ports(task.ports) != _ports(defaults.host_ports(service.spec)):
+        return True
+    if _is_unreachable(service, task) or _keeps_way_out(service, task):
         return True
     if task.status.state < TaskState.RUNNING and _awaits_other_port(service, task):
         return True
@@ -76,6 +76,14 @@ def _is_unreachable(service: Service, task: Task) -> bool:
         for ports in (task.ports, defaults.endpoint_ports(service.spec))
     )
     return has and not had
+
+
+def _keeps_way_out(service: Service, task: Task) -> bool:
+    """Whether `task` reaches the outside only because of ports that `service` no longer has."""
+    if not task.ports or defaults.endpoint_ports(service.spec):
+        return False
+    own = [one for one in task.networks_attachments if one.network_id != routes.NETWORK_ID]
+    return bool(own) and all(one.internal for one in own)
 
 
 def _awaits_other_port(service: Service, task: Task) -> bool:

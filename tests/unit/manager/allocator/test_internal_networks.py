@@ -1,0 +1,32 @@
+"""Tests the marks that tasks get for their internal networks."""
+
+import pytest
+from msgspec.structs import replace
+
+from common.model.service import EndpointSpec
+from common.model.task import TaskState
+from manager.specs.task_dirty import is_dirty
+from tests.support import build
+from tests.unit.manager.allocator.test_allocator_loop import World
+
+
+@pytest.mark.parametrize(
+    ("internal", "release", "dirty"),
+    [("ab", "0.4.0", True), ("a", "0.4.0", False), ("ab", "0.3.0", False)],
+)
+async def test_removing_the_last_port_replaces_tasks_with_only_internal_networks(
+    internal: str, release: str, dirty: bool
+) -> None:
+    world = World()
+    await world.put(build.cluster(release=release))
+    for name in "ab":
+        network = build.network(name, id=name)
+        await world.put(replace(network, spec=replace(network.spec, internal=name in internal)))
+    service = build.service(networks=("a", "b"), ports=(build.port(80, 8080),))
+    await world.put(service, build.task(service, id="t"))
+    task = replace(world.task("t"), spec_version=None)
+    assert task.status.state is TaskState.PENDING
+    assert not is_dirty(service, task, None)
+    closed = replace(service, spec=replace(service.spec, endpoint_spec=EndpointSpec()))
+    assert is_dirty(closed, task, None) is dirty
+    assert not is_dirty(closed, replace(task, ports=()), None)
