@@ -92,11 +92,12 @@ class _Description(msgspec.Struct):
 
     def now(self) -> NodeDescription:
         worker = self.worker
-        networks, routes, addresses6 = worker.networks.around
+        networks, routes, addresses6, addresses4 = worker.networks.around
         return msgspec.structs.replace(
             self.of_machine(self.membership.trust.tls_info, self.drivers),
             networks=networks,
             routes=routes,
+            addresses4=addresses4,
             addresses6=addresses6,
             warnings=(
                 *self.membership.warnings,

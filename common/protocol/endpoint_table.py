@@ -31,6 +31,7 @@ class Peer(msgspec.Struct, frozen=True, kw_only=True, gc=False, tag="peer"):
     # Public WireGuard key of the node, for encrypted networks; "" if it has none
     tunnel_key: str = ""
     ipv6: tuple[str, ...] | UnsetType = UNSET  # IPv6 addresses at which the node can be reached
+    ipv4: tuple[str, ...] | UnsetType = UNSET  # its IPv4 addresses other than `address`
 
 
 class Subnet(msgspec.Struct, frozen=True, kw_only=True, gc=False):

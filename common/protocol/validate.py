@@ -26,8 +26,9 @@ def hello(said: Hello) -> None:
     """Raise Invalid if an agent's hello message is too large, or has an invalid address."""
     if len(_encoder.encode(msgspec.structs.replace(said, volume_report=None))) > HELLO_BYTES_MAX:
         raise Invalid(f"the node's description has more than {HELLO_BYTES_MAX} bytes")
-    if not is_ipv4(said.address):
-        raise Invalid(f"the node's address {said.address[:80]!r} is not an IPv4 address")
+    for address in (said.address, *said.description.addresses4):
+        if not is_ipv4(address):
+            raise Invalid(f"the node's address {address[:80]!r} is not an IPv4 address")
     for address in said.description.addresses6:
         if not _is_ipv6(address):
             raise Invalid(f"the node's address {address[:80]!r} is not an IPv6 address")

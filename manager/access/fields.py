@@ -165,7 +165,7 @@ SHOWN: dict[type[Struct], Fields] = {kind: WRITTEN[kind] for kind in _AS_WRITTEN
     node.NodeSpec: Fields("name labels role availability"),
     node.NodeDescription: Fields(
         "hostname platform resources engine tls_info addresses6",
-        "networks routes warnings service_rights network_configs tunnel_key csi_info",
+        "networks routes addresses4 warnings service_rights network_configs tunnel_key csi_info",
     ),
     node.EngineDescription: Fields("engine_version labels plugins"),
     node.EnginePlugin: Fields("type name"),

@@ -19,21 +19,20 @@ class HostNetworks(NamedTuple):
     networks: tuple[str, ...] = ()  # networks in which the machine has an address
     routes: tuple[str, ...] = ()  # other networks that the machine has a route to
     ipv6: tuple[str, ...] = ()  # IPv6 addresses of the machine, without link-local ones and ::1
+    ipv4: tuple[str, ...] = ()  # the same for IPv4
 
 
 def surroundings(
-    routes: Iterable[Route], own: Collection[int], ipv6: Iterable[Address] = ()
+    routes: Iterable[Route], own: Collection[int], addresses: Iterable[Address] = ()
 ) -> HostNetworks:
-    """Return the destinations of the IPv4 `routes`, and the global addresses in `ipv6`.
+    """Return the destinations of the IPv4 `routes`, and the global ones of `addresses`.
 
     Default routes are left out, and so are the routes and addresses of the interfaces `own`, which
     belong to Shoal.
     """
-    # A kernel without IPv6 answers the request for these addresses with those of IPv4.
-    found = (
-        one.interface.ip for one in ipv6 if one.index not in own and one.interface.version == 6
-    )
-    global_ = sorted(str(ip) for ip in found if not (ip.is_link_local or ip.is_loopback))
+    # A kernel without IPv6 answers the request for these addresses with those of IPv4 again.
+    found = dict.fromkeys(one.interface.ip for one in addresses if one.index not in own)
+    global_ = [ip for ip in found if not (ip.is_link_local or ip.is_loopback)]
     told = [
         route
         for route in routes
@@ -42,7 +41,9 @@ def surroundings(
     return HostNetworks(
         _widest(route.destination for route in told if route.by_kernel),
         _widest(route.destination for route in told if not route.by_kernel),
-        tuple(global_[:ADDRESSES_MAX]),
+        tuple(sorted(str(ip) for ip in global_ if ip.version == 6)[:ADDRESSES_MAX]),
+        # The kernel lists the machine's real interfaces before the bridges of other programs.
+        tuple(sorted([str(ip) for ip in global_ if ip.version == 4][:ADDRESSES_MAX])),
     )
 
 

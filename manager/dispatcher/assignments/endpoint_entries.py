@@ -43,19 +43,22 @@ class Entry(msgspec.Struct, frozen=True, gc=False):
     topics: Topics
 
 
-def node_entries(node: Node) -> list[Entry]:
+def node_entries(node: Node, *, with_ipv4: bool = True) -> list[Entry]:
     """Return the entry with which other nodes reach `node`, if it has an index and an address.
 
     The entry also admits its packets, so a node that has left the cluster has none.
+    `with_ipv4`: whether all nodes know `Peer.ipv4`.
     """
     if not node.index or not node.status.addr or node.status.message == GONE:
         return []
+    ipv4 = tuple(one for one in node.description.addresses4 if one != node.status.addr)
     peer = Peer(
         node_id=node.id,
         index=node.index,
         address=node.status.addr,
         tunnel_key=node.description.tunnel_key,
         ipv6=node.description.addresses6 or UNSET,
+        ipv4=ipv4 if ipv4 and with_ipv4 else UNSET,
     )
     return [Entry(peer, ON_ALL_NODES)]
 

@@ -45,9 +45,9 @@ class Endpoints:
         return self._table.topics(_owner(task))
 
     def put_node(self, node: Node) -> None:
-        self._table.replace(_owner(node), endpoint_entries.node_entries(node))
         release = node.description.engine.engine_version  # "" until a new node has connected
         self._set_old(node.id, bool(release) and is_older(release, BACKEND_PORTS))
+        self._show_node(node)
 
     def refresh_node(self, node_id: str) -> None:
         """Update the endpoints on a node that has gone down, returned or rebooted."""
@@ -159,9 +159,15 @@ class Endpoints:
         if is_old != (node_id in self._old_nodes):
             self._old_nodes ^= {node_id}
             if self._old_nodes <= {node_id}:  # it is the first one, or was the last one
+                for node in self._index.nodes.values():
+                    self._show_node(node)
                 for service_id in sorted(self._ingress):
                     for task in self._index.serving(service_id):
                         self._show_task(task)
+
+    def _show_node(self, node: Node) -> None:
+        entries = endpoint_entries.node_entries(node, with_ipv4=not self._old_nodes)
+        self._table.replace(_owner(node), entries)
 
     def _show_task(self, task: Task) -> None:
         ingress, active = task.service_id in self._ingress, self._index.serves(task)

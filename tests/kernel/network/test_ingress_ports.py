@@ -12,7 +12,7 @@ import pytest
 from common.errors import Conflict, Unavailable
 from common.model.cluster import NODE_POOL, ingress_address
 from common.model.network import IPAM, IPAMConfig, NetworkSpec
-from common.protocol.endpoint_table import PublishedPort
+from common.protocol.endpoint_table import Peer, PublishedPort
 from tests.kernel.network.conftest import MakeLab
 from tests.kernel.network.rig import (
     DEADLINE_S,
@@ -225,7 +225,7 @@ async def test_a_node_reports_the_networks_of_its_machine_but_not_shoals(make_la
     sh(*f"ip -n {node.netns} route add blackhole 172.31.0.0/16".split())
     await node.networks.open_sandbox(SandboxSpec(id="box"))
     await lab.restart(node)
-    assert node.networks.around == (("10.77.0.0/24",), ("172.30.0.0/16",), ())
+    assert node.networks.around == (("10.77.0.0/24",), ("172.30.0.0/16",), (), (node.address,))
     assert node.networks.warnings == ()
     ipam = IPAM(config=(IPAMConfig(subnet="10.88.0.0/24"),))
     await node.networks.create(NetworkSpec(name="own", ipam=ipam), "own-id")
@@ -359,3 +359,18 @@ def test_a_long_range_of_ports_can_be_the_first_for_ipv6() -> None:
         channel.close()
         os.close(namespace)
         helper.close()
+
+
+async def test_a_node_reaches_its_task_at_the_second_address_of_another(make_lab: MakeLab) -> None:
+    lab = await make_lab(3)
+    await lab.join()
+    (replica,) = (await published(lab, 1)).replicas
+    for number, node in enumerate(lab.nodes, 1):
+        second = f"10.78.0.{number}"
+        sh(*f"ip -n {node.netns} addr add {second}/24 dev eth0".split())
+        await lab.put(
+            Peer(node_id=f"n{number}", index=number, address=node.address, ipv4=(second,))
+        )
+    for caller in (replica.node.netns, replica.sandbox.netns):
+        assert await ask(caller, "10.78.0.2", 8080) == {"web.10": 1}
+    assert await seen_from(lab.nodes[2].netns, "10.78.0.2", 8080) == {"10.78.0.3"}

@@ -128,14 +128,15 @@ def test_the_cluster_is_the_first_object_of_a_snapshot() -> None:
     assert KINDS[0].type is Cluster
 
 
-# These fields are missing only for a moment. A node's next session writes `Listener`, `Volumes` and
-# `Checks` again. The cluster's next change to a new release writes `Release` again. An agent
-# reports `ImageVolumes` again when it gets its task without them.
+# These fields are missing only for a moment. A node's next session writes `Listener`, `Volumes`,
+# `Checks` and `Description` again. The cluster's next change to a new release writes `Release`
+# again. An agent reports `ImageVolumes` again when it gets its task without them.
 WRITTEN_AGAIN = {
     ("cluster", "Release"),
     ("node", "Listener"),
     ("node", "Volumes"),
     ("node", "Checks"),
+    ("node", "Description.Addresses4"),
     ("task", "Status.ImageVolumes"),
 }
 

@@ -566,6 +566,7 @@ class DataPlane:
         peers = self._networks.peers(self._table)
         self._mesh.program(peers)
         self._nat.set_nodes(self._mesh.sources(peers))
+        self._nat.set_callers(self._mesh.callers(self._table.peers()))
         # Without encrypted networks, the other nodes are not added to the WireGuard tunnel, which
         # saves memory.
         self.tunnel.program(self._networks.ends(self._table) if self._networks.encrypts else {})
@@ -593,15 +594,16 @@ class DataPlane:
         """Return the networks that this machine is in or has a route to.
 
         The node's own network and the VXLAN for published ports are left out. Users' bridges are
-        included, but not their IPv6 addresses.
+        included, but not their addresses.
         """
         names = {self._names.bridge, self._names.mesh}
         links = [rtnl.parse_link(found) for found in self._home.dump(rtnl.get_links())]
         own = {link.index for link in links if link.name in names}
         bridges = {link.index for link in links if link.name in self.bridges.links}
-        ipv6 = map(rtnl.parse_address, self._home.dump(rtnl.get_addresses(AF_INET6)))
+        dumps = [self._home.dump(rtnl.get_addresses(family)) for family in (AF_INET, AF_INET6)]
+        addresses = (rtnl.parse_address(found) for dump in dumps for found in dump)
         routes = map(rtnl.parse_route, self._home.dump(rtnl.get_routes()))
-        return surroundings(routes, own, [item for item in ipv6 if item.index not in bridges])
+        return surroundings(routes, own, [item for item in addresses if item.index not in bridges])
 
     def refused(self) -> Refused:
         """Return the overlay packets that this node has dropped, because no node sent them."""

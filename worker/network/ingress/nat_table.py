@@ -20,6 +20,7 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_net
 from socket import AF_INET, AF_INET6
 from typing import NamedTuple
 
+from common.model.cluster import NODE_PREFIX
 from worker.network import drift
 from worker.network.drift import KernelFact
 from worker.network.ingress import guards
@@ -118,6 +119,7 @@ def ruleset(
         *nft_maps.maps(table, shape),
         nft.add_map(table, "nodes", [(nft.ETHER_ADDR, 6)], [(nft.MARK, 4)]),
         nft.add_map(table, "vteps", [address], [(nft.MARK, 4)]),
+        nft.add_set(table, "callers", [address, address]),
         nft.add_set(table, "vnis", [(nft.MARK, 4)]),
         nft.add_set(table, "inside", [(nft.IFNAME, 16)]),
         nft.add_map(table, "hp", _PORT_KEY, shape.backend),
@@ -216,7 +218,8 @@ def _leave(names: Names, subnets: Sequence[Range]) -> list[Message]:
     sandbox to another, and from the machine itself.
 
     Redirected packets from another node's own processes also get the node's address. The task may
-    run on that other node, which drops packets that arrive with its own address as source.
+    run on that other node, which drops packets that arrive with its own address as source. If
+    they come from a further address of that node, they keep it unless the task does run there.
 
     The last rules are for packets from containers to other networks.
     """
@@ -242,6 +245,11 @@ def _leave(names: Names, subnets: Sequence[Range]) -> list[Message]:
             masquerade,
         )
     )
+    if not names.shape.ipv6:
+        node_bits = IPv4Network((0, NODE_PREFIX)).netmask.packed
+        pair = expr.ip_source(0), expr.ip_destination(1), expr.mask(1, node_bits)
+        to_caller = *expr.outgoing(names.mesh), *pair, expr.lookup_set("callers", 0)
+        found.append(nft.add_rule(table, "post", *translated, *to_caller, masquerade))
     for subnet in subnets:
         elsewhere = [
             *expr.outgoing(bridge, unequal=True),
@@ -303,8 +311,8 @@ class NatTable:
         self._nodes: dict[int, tuple[str, ...]] = {}
         self._hosts: set[HostTarget] = set()
         self._vxlan = 0
-        # the sets that the rules of `guards.py` read
-        self._sets = {"vnis": {vni_key(MESH_VNI)}, "inside": {_link_key("lo")}}
+        # the sets that the rules of `guards.py` and `_leave` read
+        self._sets = {"vnis": {vni_key(MESH_VNI)}, "inside": {_link_key("lo")}, "callers": set()}
         self._pool: Range | None = None
         self._narrow: Narrow = _EVERYWHERE
         # number of nftables changes by all programs, and by Shoal, at the last call of `is_as_left`
@@ -495,6 +503,13 @@ class NatTable:
         ]
         self._send(requests)
 
+    def set_callers(self, callers: Iterable[tuple[str, IPv4Network]]) -> None:
+        """Set the further addresses of other nodes, each with the subnet of its node.
+
+        Unlike the addresses of `set_nodes`, they are not admitted to the overlays.
+        """
+        self._fill("callers", {address_key(at) + subnet[0].packed for at, subnet in callers})
+
     def guard_overlay(self, vni: int, exists: bool) -> None:
         """Begin or cease to drop the packets that strangers send to an overlay of this node."""
         key, others = {vni_key(vni)}, self._sets["vnis"]
@@ -602,6 +617,7 @@ class NatTable:
         """Remove the published ports of all services, and forget the other nodes."""
         self._groups = Groups()
         self._nodes = {}
+        self._sets["callers"] = set()
         self._pool = None
         self.load(vxlan=0)
 

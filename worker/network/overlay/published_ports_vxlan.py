@@ -4,10 +4,11 @@
 of each node's device is derived from the node's index.
 """
 
-from collections.abc import Mapping
-from ipaddress import IPv4Address, IPv4Interface
+from collections.abc import Iterable, Mapping
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 
 from common.model.cluster import ingress_address
+from common.protocol.endpoint_table import Peer
 from worker.network.drift import KernelFact
 from worker.network.host_settings import HostSettings
 from worker.network.ingress.guards import MESH_VNI, Names
@@ -144,6 +145,15 @@ class Mesh:
         """
         shared = str(ingress_address(self._pool).ip)
         return {index: (address, shared) for index, address in peers.items()}
+
+    def callers(self, peers: Iterable[Peer]) -> list[tuple[str, IPv4Network]]:
+        """Return the further addresses of the other nodes, each with the subnet of its node."""
+        return [
+            (address, node_subnet(self._pool, peer.index))
+            for peer in peers
+            if peer.index != self._own
+            for address in peer.ipv4 or ()
+        ]
 
     def refresh(self) -> None:
         """Read the forwarding entries from the kernel, and make all routes match them.

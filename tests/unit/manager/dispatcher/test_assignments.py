@@ -568,3 +568,15 @@ def test_a_plain_containers_endpoint_is_inactive_after_a_reboot_of_its_node() ->
     assert step() == [("10.0.1.9", False)]
     assignments.observe(item, removed=True)
     assert step() == []
+
+
+def test_peers_have_further_addresses_only_if_all_nodes_can_read_them(
+    assignments: Assignments,
+) -> None:
+    one = of_release(1, "0.4.0")
+    described = replace(one.description, addresses4=(one.status.addr, "203.0.113.1"))
+    observe(assignments, replace(one, description=described), of_release(3, "0.4.0"))
+    for release, wanted in (("0.3.0", []), ("0.4.0", [("203.0.113.1",)]), ("0.3.0", [])):
+        observe(assignments, of_release(2, release))
+        items = connect(assignments, 3).items.values()
+        assert [item.ipv4 for item in items if isinstance(item, Peer) and item.ipv4] == wanted
