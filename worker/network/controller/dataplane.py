@@ -472,6 +472,8 @@ class DataPlane:
             return compare("overlay", name, wanted, found - gone)
         if kind == "sandbox" and name in self._namespaces:
             lost = self.sandboxes.isolator.differences(self._namespaces[name], name)
+            if self.records[name].changing:
+                lost = [*lost, Drift("sandbox", name, ("a network",), missing=True)]
             return lost + self.vips.sandbox_differences(name, self._table)
         return []
 

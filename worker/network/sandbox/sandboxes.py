@@ -199,8 +199,9 @@ class SandboxManager:
     def _finish(self, record: SandboxRecord, namespace: Namespace, table: Table) -> None:
         """Complete an interrupted change: make the links of the sandbox match `record`.
 
-        Errors are only logged.
+        Errors are only logged. The record then keeps `changing`, so the next audit tries again.
         """
+        self.records[record.spec.id] = record  # even if the disk is full
         try:
             self._keep(record)
             complete = self._complete_links(record, namespace)

@@ -13,6 +13,7 @@ from tests.unit.worker.network.test_killed import ADDRESS, NETWORK, OVERLAYS, jo
 from worker.network import netns
 from worker.network.controller.controller import NetworkController
 from worker.network.model import Attachment, HostPort, SandboxSpec
+from worker.network.sandbox.sandboxes import SandboxManager
 from worker.network.state_files import Journal
 
 OVERLAY = OVERLAYS[0]
@@ -156,3 +157,24 @@ async def test_a_node_starts_with_a_read_only_disk(
     assert again.sandboxes() == {}
     await again.close()
     assert refused.call_count > 2
+
+
+@pytest.mark.parametrize("step", ["_keep", "_complete_links", "_connect"])
+async def test_a_network_that_the_start_cannot_restore_comes_back_with_the_next_audit(
+    node: Node, monkeypatch: pytest.MonkeyPatch, step: str
+) -> None:
+    await node.daemon._cluster.save_table()
+    netns.forget(node.directory / f"run/netns/overlay-{OVERLAY.id}")
+    with monkeypatch.context() as patch:
+        patch.setattr(
+            SandboxManager, step, Mock(side_effect=OSError(errno.ENOSPC, "No space left"))
+        )
+        daemon = await node.restart()
+        # On a network without virtual IPs, no missing one causes a repair.
+        monkeypatch.setattr(daemon._machine.vips, "sandbox_differences", lambda *_: [])
+        await daemon.audit()
+    await daemon.audit()
+    assert f"overlay-{OVERLAY.id}" in node.kept()
+    assert not daemon._machine.records["far"].changing
+    assert await daemon.audit() == []
+    await daemon.close()
