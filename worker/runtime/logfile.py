@@ -71,6 +71,8 @@ class Writer:
         max_size: int,
         max_files: int,
         on_rotated: Callable[[], None] = lambda: None,
+        *,
+        may_open_later: bool = False,
     ) -> None:
         self._path = path
         self._max_size = max_size
@@ -79,7 +81,11 @@ class Writer:
         self._fd = -1
         self._written: tuple[int, ...] = ()  # times of the frames that a failed `write` has written
         self._unchecked = 0  # bytes written since the disk was last seen to have room
-        self._open()
+        try:
+            self._open()
+        except OSError:
+            if not may_open_later:  # each write tries again
+                raise
 
     def has_room(self) -> bool:
         """Whether more output leaves the disk's reserve alone. Raises OSError."""

@@ -35,7 +35,7 @@ def set_from_plan(container: Container, steps: Plan) -> None:
 
 
 def open_log(container: Container, log: Log | None, packer: log_compression.LogCompressor) -> None:
-    """Open the container's log for its output. Raises OSError."""
+    """Open the container's log for its output. Raises OSError, unless the container runs."""
     container.log = log
     if log is None:
         container.relay.log_to(None)
@@ -46,7 +46,9 @@ def open_log(container: Container, log: Log | None, packer: log_compression.LogC
         if log.compress:
             packer.add(path)
 
-    container.relay.log_to(logfile.Writer(path, log.max_size, log.max_files, pack), log.buffer)
+    runs = container.process is not None
+    writer = logfile.Writer(path, log.max_size, log.max_files, pack, may_open_later=runs)
+    container.relay.log_to(writer, log.buffer)
     pack()  # compress rotated files that an earlier shim process has not compressed
 
 
@@ -205,11 +207,9 @@ def _adopt_living(
     process = Process(kept.pid, pidfd)
     process.mine = False
     container.process = process
-    try:
+    with contextlib.suppress(OSError):  # readers of the log skip damaged parts
         logfile.repair(f"{container.directory}/{logfile.NAME}")
-        open_log(container, _NO_LIMIT if steps is None else steps.log, packer)
-    except OSError as error:  # an error of the disk must not end the container
-        state_file.say(f"the output of container {container.id} is lost: {error}")
+    open_log(container, _NO_LIMIT if steps is None else steps.log, packer)
     if steps is None or not steps.process.tty:
         container.relay.connect(stdio.open_fifos(container.directory))
     if steps is not None:

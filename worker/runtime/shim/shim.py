@@ -100,10 +100,7 @@ class Shim:
         container = Container(left.id, f"{self._directory}/{left.id}", self._new_relay(left.id))
         container.take_over(left)
         if left.process is not None:
-            try:
-                restore.open_log(container, left.log, self._packer)
-            except OSError as error:  # an error of the disk must not end the container
-                state_file.say(f"the output of container {left.id} is lost: {error}")
+            restore.open_log(container, left.log, self._packer)
         container.relay.take_over(left.stdio)
         if left.runtime:
             self._others().adopt(container, left.runtime)

@@ -6,10 +6,11 @@ import signal
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from worker.runtime import logfile
+from worker.runtime import logfile, state_file
 from worker.runtime.shim import restore
 from worker.runtime.shim.unwritten_output import LARGEST, Output, UnwrittenOutput
 
@@ -93,3 +94,18 @@ def test_unwritten_output_is_logged_exactly_once(path: str, tmp_path: Path, writ
         with log.open("rb") as file:
             found = [frame.data for frame in logfile.frames(file.fileno())]
         assert found == [b"before\n", b"last\n"]
+
+
+def test_a_log_that_a_new_shim_cannot_open_at_first_gets_later_output(tmp_path: Path) -> None:
+    log, container = tmp_path / logfile.NAME, Mock(directory=str(tmp_path))
+    kept = state_file.Record(os.getpid(), state_file.start_time(os.getpid()), "boot", 7)
+    steps = Mock(log=Mock(max_size=0, max_files=1))
+    log.mkdir()
+    assert restore._adopt_living(Mock(), container, kept, steps, Mock())
+    os.close(container.process.pidfd)
+    log.rmdir()
+    container.relay.log_to.assert_called_once()
+    writer = container.relay.log_to.call_args.args[0]
+    writer.write(logfile.STDOUT, b"later\n", 1)
+    writer.close()
+    assert log.read_bytes().endswith(b"later\n")
