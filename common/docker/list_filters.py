@@ -22,6 +22,11 @@ def has_label(labels: Mapping[str, str], wanted: str) -> bool:
     return name in labels and (not equals or labels[name] == value)
 
 
+def id_matches(start: str, id: str) -> bool:
+    """Whether `id` begins with `start`. An empty text, as from an unset variable, is no id."""
+    return bool(start) and id.startswith(start)
+
+
 def name_matches(pattern: str, name: str) -> bool:
     """Whether the regular expression `pattern` matches any part of `name`.
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from msgspec.structs import replace
 
 from common.clock import Clock
-from common.docker.list_filters import has_label
+from common.docker.list_filters import has_label, id_matches
 from common.errors import Conflict
 from common.model.attachment import ContainerAttachment
 from common.model.cluster import Cluster
@@ -204,7 +204,7 @@ def _has_membership(node: Node, value: str) -> bool:
 
 
 _TESTS: dict[str, Test[Node]] = {
-    "id": lambda node, value: node.id.startswith(value),
+    "id": lambda node, value: id_matches(value, node.id),
     "name": lambda node, value: any(name.startswith(value) for name in _names(node)),
     "label": lambda node, value: has_label(node.description.engine.labels, value),
     "node.label": lambda node, value: has_label(node.spec.labels, value),

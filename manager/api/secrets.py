@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from common.apart import STEPS_ON_LOOP, calculate
 from common.clock import Clock
-from common.docker.list_filters import has_label
+from common.docker.list_filters import has_label, id_matches
 from common.errors import Invalid, NotFound
 from common.ids import Ids
 from common.model import task_template
@@ -332,7 +332,7 @@ def configs(store: Store, ids: Ids, clock: Clock) -> SecretsAndConfigs[Config, C
 
 
 _TESTS: dict[str, Test[Secret | Config]] = {
-    "id": lambda item, value: item.id.startswith(value),
+    "id": lambda item, value: id_matches(value, item.id),
     "name": lambda item, value: item.spec.name.startswith(value),
     "names": lambda item, value: item.spec.name == value,
     "label": lambda item, value: has_label(item.spec.labels, value),

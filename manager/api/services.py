@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from common.apart import calculate
 from common.clock import Clock
-from common.docker.list_filters import has_label
+from common.docker.list_filters import has_label, id_matches
 from common.errors import Conflict, Invalid, NotFound, NotSupported
 from common.ids import Ids
 from common.model import extension_labels, task_template
@@ -638,7 +638,7 @@ def _has_runtime(service: Service, value: str) -> bool:
 
 
 _TESTS: dict[str, Test[Service]] = {
-    "id": lambda service, value: service.id.startswith(value),
+    "id": lambda service, value: id_matches(value, service.id),
     "name": lambda service, value: service.spec.name.startswith(value),
     "label": lambda service, value: has_label(service.spec.labels, value),
     "mode": _has_mode,

@@ -4,7 +4,7 @@ import bisect
 import itertools
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-from common.docker.list_filters import has_label, parse_bool
+from common.docker.list_filters import has_label, id_matches, parse_bool
 from common.errors import Conflict, Invalid
 from common.model.caller import acting_as
 from common.model.network import Network
@@ -134,7 +134,7 @@ def _by_id(view: View, filters: Filters) -> Filters:
 
 def _tests(view: View) -> Mapping[str, Test[Task]]:
     return {
-        "id": lambda task, value: task.id.startswith(value),
+        "id": lambda task, value: id_matches(value, task.id),
         "name": lambda task, value: task.name.startswith(value),
         "label": _has_label,
         "desired-state": _has_desired_state,

@@ -7,7 +7,7 @@ from typing import Any
 
 from aiohttp import web
 
-from common.docker.list_filters import check_names, has_label, name_matches, parse_bool
+from common.docker.list_filters import check_names, has_label, id_matches, name_matches, parse_bool
 from common.errors import Conflict, Forbidden, Invalid, NotFound
 from common.model.base import to_builtins
 from common.model.caller import restricted_caller
@@ -325,7 +325,7 @@ def matches(row: dict[str, Any], wanted: params.Filters) -> bool:
     predefined = row["Scope"] == "local" and row["Name"] in PREDEFINED
     checks: dict[str, Callable[[str], bool]] = {
         "name": lambda value: name_matches(value, row["Name"]),
-        "id": lambda value: row["Id"].startswith(value),
+        "id": lambda value: id_matches(value, row["Id"]),
         "driver": lambda value: row["Driver"] == value,
         "scope": lambda value: row["Scope"] == value,
         "type": lambda value: (value == "builtin") == predefined,

@@ -7,6 +7,7 @@ from typing import Any
 
 from common.clock import Clock
 from common.docker import image_reference
+from common.docker.list_filters import id_matches
 from common.errors import Invalid
 from worker.engine.model.container import Container
 
@@ -137,13 +138,13 @@ def _is_of(event: Event, kind: str, value: str) -> bool:
     The beginning of the id is enough. If `kind` is image, a name without a tag is enough, and
     events of the image's containers match, too.
     """
-    is_own = event["Type"] == kind
-    if not is_own and kind != "image":
+    is_own: bool = event["Type"] == kind
+    if not value or (not is_own and kind != "image"):
         return False
     name = event["Actor"]["Attributes"].get("name" if is_own else "image", "")
     if value == name or (kind == "image" and value == _repository(name)):
         return True
-    return is_own and value != "" and event["Actor"]["ID"].startswith(value)
+    return is_own and id_matches(value, event["Actor"]["ID"])
 
 
 def _repository(image: str) -> str:

@@ -4,7 +4,7 @@ import json
 import re
 from collections.abc import Callable
 
-from common.docker.list_filters import check_names, has_label, name_matches, parse_bool
+from common.docker.list_filters import check_names, has_label, id_matches, name_matches, parse_bool
 from common.errors import Invalid, NotFound
 from node.api.server.backend import Backend
 from node.api.server.params import Filters
@@ -53,7 +53,7 @@ def _check_values(wanted: Filters) -> None:
 
 def _checks(daemon: Backend) -> dict[str, Callable[[Container, str], bool]]:
     return {
-        "id": lambda c, value: bool(value) and c.id.startswith(value),
+        "id": lambda c, value: id_matches(value, c.id),
         "name": lambda c, value: name_matches(value, c.name) or name_matches(value, f"/{c.name}"),
         "status": lambda c, value: c.state == value,
         "exited": lambda c, value: _exited(c) and c.exit_code == int(value),
@@ -101,7 +101,7 @@ def _descends(daemon: Backend, container: Container, ref: str) -> bool:
 
 def _in_network(container: Container, ref: str) -> bool:
     networks = inspect.network_settings(container)["Networks"]
-    return ref in networks or any(one["NetworkID"].startswith(ref) for one in networks.values())
+    return ref in networks or any(id_matches(ref, one["NetworkID"]) for one in networks.values())
 
 
 def _has_volume(container: Container, value: str) -> bool:

@@ -277,9 +277,8 @@ def filters(request: web.Request) -> Filters:
 
 
 def _filter_values(value: object) -> list[str]:
-    if isinstance(value, Mapping):
-        return [str(key) for key, wanted in value.items() if wanted]
-    if isinstance(value, list):
+    # As in Docker, a key with `false` counts, too. Without it, a prune would have no filter.
+    if isinstance(value, Mapping | list):
         return [str(item) for item in value]
     raise ValueError("each filter is a list of texts")
 

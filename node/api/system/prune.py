@@ -13,7 +13,7 @@ from typing import Any
 
 from aiohttp import web
 
-from common.docker.list_filters import check_names, has_label, parse_bool
+from common.docker.list_filters import check_names, has_label, id_matches, parse_bool
 from common.errors import Conflict, Forbidden, Invalid, NotFound, Unavailable
 from node.api.cluster.on_leader import on_leader
 from node.api.cluster.services import leading_manager
@@ -234,7 +234,7 @@ class PruneRoutes:
                 _labelled({}, wanted)  # build results have no labels
                 and (every or one.is_dangling)
                 and (until is None or one.used < until.timestamp())
-                and any(one.key.startswith(text) for text in wanted.get("id", [""]))
+                and any(id_matches(text, one.key) for text in wanted.get("id", [one.key]))
                 and one.kind in wanted.get("type", [one.kind])
                 and all(_flag(wanted, name, default=value) == value for name, value in so.items())
             )
@@ -251,8 +251,10 @@ def _filters(request: web.Request, *known: str) -> Filters:
 
 
 def _flag(wanted: Filters, name: str, default: bool) -> bool:
-    values = wanted.get(name)
-    return parse_bool(name, values[0]) if values else default
+    values = {parse_bool(name, value) for value in wanted.get(name, ())}
+    if len(values) > 1:
+        raise Invalid(f"invalid filter {name!r}: give true or false, not both")
+    return values.pop() if values else default
 
 
 def _until(wanted: Filters, now: dt.datetime) -> dt.datetime | None:

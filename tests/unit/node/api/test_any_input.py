@@ -7,6 +7,7 @@ import json
 import logging
 import random
 import re
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -186,3 +187,44 @@ async def test_random_requests_never_cause_an_internal_server_error(
                     assert json.loads(await answer.read() or b'{"message": "HEAD"}')["message"]
     assert {200, 201, 400, 404, 501} <= seen
     assert [r for r in caplog.records if r.exc_info and r.name != "aiohttp.server"] == []
+
+
+async def test_no_list_or_prune_takes_objects_that_its_filter_does_not_name(
+    client: tuple[aiohttp.ClientSession, web.Application],
+) -> None:
+    """Each route tells its filters when it refuses an unknown one, so new ones are tried, too."""
+    session, app = client
+
+    async def takes_any(method: str, path: str, filters: object) -> bool:
+        query = {"filters": json.dumps(filters), "all": "1", "until": f"{time.time():.6f}"}
+        async with session.request(method, f"http://d{path}", params=query) as answer:
+            text = await answer.text()
+        found = text if path == "/events" else json.loads(text)
+        return answer.ok and any(found.values() if isinstance(found, dict) else found)
+
+    tried, wrong = set[str](), list[str]()
+    for method, path in routes(app):
+        if "{" in path or not (method == "GET" or path.endswith("/prune")):
+            continue
+        unknown = {"filters": '{"unknown": ["x"]}'}
+        async with session.request(method, f"http://d{path}", params=unknown) as answer:
+            text = "" if answer.ok else await answer.text()  # some answers never end
+        if not (known := re.search(r'use one of ([^"]+)', text)):
+            continue
+        tried.add(path)
+        for name in sorted(set(known[1].split(", ")) - {"label!"}):
+            # An empty value comes from an unset variable in a script. It is a part of every name.
+            for values in (["other"], {"other": False}, *([] if name == "name" else [[""]])):
+                if await takes_any(method, path, {name: values}):
+                    wrong.append(f"{path} {name}={values}")
+    assert not wrong, "\n".join(wrong)
+    prunes = {path for _, path in routes(app) if path.endswith("/prune")}
+    assert tried >= prunes | {"/events", "/containers/json", "/networks", "/services", "/volumes"}
+
+
+async def test_a_prune_refuses_a_filter_that_is_both_true_and_false(
+    client: tuple[aiohttp.ClientSession, web.Application],
+) -> None:
+    query = {"filters": '{"all": ["true", "false"]}'}
+    async with client[0].post("http://d/volumes/prune", params=query) as answer:
+        assert answer.status == 400
