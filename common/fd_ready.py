@@ -40,6 +40,19 @@ async def any_ready(fds: tuple[int, ...], write: bool = False) -> None:
         end()
 
 
+def watch(fd: int, on_readable: Callable[[int], None]) -> None:
+    """Call `on_readable(fd)` whenever `fd` can be read, until `release`."""
+    loop = asyncio.get_running_loop()
+
+    def end() -> None:
+        del _waits[fd, False]
+        loop.remove_reader(fd)
+
+    release(fd)
+    loop.add_reader(fd, on_readable, fd)
+    _waits[fd, False] = end
+
+
 def release(fd: int) -> None:
     """End all waits for `fd`. Call it before closing a descriptor for which a task may wait.
 

@@ -164,3 +164,18 @@ def test_modules_and_directories_stay_small(package: str) -> None:
     assert [path for path in modules if path.read_text().count("\n") > 700] == []
     counts = Counter(path.parent for path in modules)
     assert [directory for directory, count in counts.items() if count > 30] == []
+
+
+def test_the_event_loop_watches_sockets_and_not_their_numbers() -> None:
+    """uvloop keeps a watched socket open, but may abort the daemon if a watched number is closed.
+
+    For other descriptors, there is `common.fd_ready`.
+    """
+    wrong = [
+        f"{path.relative_to(ROOT)}: {watched}"
+        for package in ("common", "manager", "worker", "node")
+        for path in sources(package)
+        for watched in re.findall(r"\.add_(?:reader|writer)\(\s*([^,]+),", path.read_text())
+        if path.name != "fd_ready.py" and not watched.endswith(("sock", "connection"))
+    ]
+    assert not wrong

@@ -9,7 +9,7 @@ import struct
 import termios
 from collections.abc import Awaitable, Callable
 
-from common.fd_ready import any_ready, ready, release
+from common.fd_ready import any_ready, ready, release, watch
 
 _READ = 1 << 16
 _PACKET = _READ + 1
@@ -44,7 +44,7 @@ class Pipes:
 
     async def read(self) -> tuple[int, bytes] | None:
         """Return the next output as (stream, bytes), or None at the end of all output."""
-        while self._outputs:
+        while self._outputs and not self._is_disconnected:
             for fd, stream in list(self._outputs.items()):
                 data = self._read(fd)
                 if data:
@@ -124,8 +124,6 @@ class Pipes:
 
     def _close(self, fd: int) -> None:
         release(fd)
-        if self._is_disconnected:
-            asyncio.get_running_loop().remove_reader(fd)
         del self._outputs[fd]
         if fd == self._stdin:
             self._stdin = -1
@@ -151,7 +149,7 @@ class Pipes:
         elif not self._is_disconnected:
             self._is_disconnected = True
             for fd in self._outputs:
-                asyncio.get_running_loop().add_reader(fd, self._drop, fd)
+                watch(fd, self._drop)
 
     async def hang_up(self) -> None:
         """Disconnect the client. On a terminal, this ends a shell, like closing its window."""

@@ -168,7 +168,7 @@ class ShimClient:
         except asyncio.CancelledError:
             connecting.add_done_callback(_close_result)
             raise
-        loop.add_reader(self._connection.fileno(), self._on_readable)
+        loop.add_reader(self._connection, self._on_readable)
         return await self._ask("hello")
 
     async def _renew(self) -> bool:
@@ -349,7 +349,7 @@ class ShimClient:
             except BlockingIOError:
                 self._writable.clear()
                 loop = asyncio.get_running_loop()
-                loop.add_writer(self._connection.fileno(), self._on_writable)
+                loop.add_writer(self._connection, self._on_writable)
                 await self._writable.wait()
             except OSError:
                 self._lose()
@@ -358,7 +358,7 @@ class ShimClient:
 
     def _on_writable(self) -> None:
         assert self._connection is not None
-        asyncio.get_running_loop().remove_writer(self._connection.fileno())
+        asyncio.get_running_loop().remove_writer(self._connection)
         self._writable.set()
 
     def _on_readable(self) -> None:
@@ -406,7 +406,7 @@ class ShimClient:
 
     def _disconnect(self) -> None:
         assert self._connection is not None
-        asyncio.get_running_loop().remove_reader(self._connection.fileno())
+        asyncio.get_running_loop().remove_reader(self._connection)
         self._on_writable()  # wake waiting senders, which then see that the shim process is lost
         self._connection.close()
         self._connection = None

@@ -140,11 +140,11 @@ class Auditor:
 
     def _listen(self, on: bool) -> None:
         loop = asyncio.get_running_loop()
-        for descriptor in self._machine.notified:
+        for sock in self._machine.notified:
             if on:
-                loop.add_reader(descriptor, self._compare_soon)
+                loop.add_reader(sock, self._compare_soon)
             else:
-                loop.remove_reader(descriptor)
+                loop.remove_reader(sock)
 
     def _now(self) -> float:
         return asyncio.get_running_loop().time()

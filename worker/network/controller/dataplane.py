@@ -11,6 +11,7 @@ kernel's state run one after the other, on the thread of `NamespaceHelper`.
 
 import logging
 import random
+import socket
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from ipaddress import IPv4Interface, IPv4Network
@@ -478,14 +479,14 @@ class DataPlane:
         return []
 
     @property
-    def notified(self) -> list[int]:
-        """Return descriptors that become readable when `is_as_left` has to be called.
+    def notified(self) -> list[socket.socket]:
+        """Return sockets that become readable when `is_as_left` has to be called.
 
         Call this on the event loop.
         """
         if self._notifications is None:
             return []
-        return [sock.fileno() for sock in self._notifications.sockets]
+        return self._notifications.sockets
 
     def is_as_left(self) -> bool:
         """Return False if another program may have changed the firewall or Shoal's links.
