@@ -75,6 +75,11 @@ class WebSocketStream:
         await self.close()
         raise StreamClosed("the other end closed the connection")
 
+    async def ask_to_close(self) -> None:
+        """Let the other end close the stream when it has received all earlier messages."""
+        with contextlib.suppress(aiohttp.ClientError, ConnectionError, RuntimeError):
+            await self._socket.send_str("")  # `receive` closes at a message that is not binary
+
     async def close(self) -> None:
         with contextlib.suppress(aiohttp.ClientError, ConnectionError, RuntimeError, TimeoutError):
             async with asyncio.timeout(2 * CLOSE_S):

@@ -37,6 +37,7 @@ from common.protocol.timing import retries
 from common.protocol.usage_history import RouteTraffic
 from common.wire import rpc
 from common.wire.message_stream import Stream
+from common.wire.socket_relay import RelayStream
 from manager.backup.automatic_backups import AutomaticBackups
 from manager.ca.authority import removed
 from manager.component_types import MakeComponents
@@ -569,7 +570,7 @@ class ClusterMembership:
         address = self._reachable(address)
         return await self.trust.client.stream(address, "/session", limit=ASSIGN_LIMIT)
 
-    async def connect_task(self, task_id: str) -> Stream:
+    async def connect_task(self, task_id: str) -> RelayStream:
         """Open a stream for one connection of a task to the API. Raises ShoalError.
 
         The leader, if known, is tried first: other managers would forward to it.

@@ -22,8 +22,7 @@ from common.log import limited_logger
 from common.model.container import ContainerCreate, HostConfig
 from common.model.mounts import Mount
 from common.protocol.api_socket import DIRECTORY
-from common.wire.message_stream import Stream
-from common.wire.socket_relay import PIECE, relay
+from common.wire.socket_relay import PIECE, RelayStream, relay
 from worker.agent.timing import BRIEF_S, POLL_MAX_S
 
 log = limited_logger(__name__)
@@ -36,7 +35,7 @@ TARGET = f"{DIRECTORY}/{_NAME}"  # the socket's path in the container
 class ApiSockets:
     """The sockets of this node's tasks, each in a subdirectory of `directory`."""
 
-    def __init__(self, directory: Path, connect: Callable[[str], Awaitable[Stream]]) -> None:
+    def __init__(self, directory: Path, connect: Callable[[str], Awaitable[RelayStream]]) -> None:
         """`connect` opens a stream to a manager for a task's id, or raises ShoalError."""
         self._directory = directory
         self._connect = connect

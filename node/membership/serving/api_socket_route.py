@@ -23,8 +23,7 @@ from common.model.service import Service
 from common.model.task import Task
 from common.protocol.api_socket import PATH
 from common.wire import rpc
-from common.wire.message_stream import Stream
-from common.wire.socket_relay import LIMIT, relay
+from common.wire.socket_relay import LIMIT, RelayStream, relay
 from manager.specs.api_socket import caller_of
 from manager.store.store import Store
 from manager.store.watch import WatchLagged
@@ -119,7 +118,7 @@ class ApiSocketRoute:
                 if not self._by_object[id]:
                     del self._by_object[id]
 
-    async def serve(self, connection: TaskConnection, stream: Stream) -> None:
+    async def serve(self, connection: TaskConnection, stream: RelayStream) -> None:
         """Connect `stream` to the API, until one of them ends or the rights change."""
         ours, theirs = socket.socketpair()
         with ours:
@@ -138,7 +137,7 @@ async def catch_up(manager: "Manager", task_id: str) -> None:
                 await manager.catch_up()
 
 
-async def connect(client: rpc.Client, managers: Iterable[str], task_id: str) -> Stream:
+async def connect(client: rpc.Client, managers: Iterable[str], task_id: str) -> RelayStream:
     """Open a task's stream to the first of `managers` that takes it. Raises ShoalError."""
     refused, reason = False, "none is known"
     for address in managers:

@@ -13,7 +13,7 @@ from common.crypto import tls
 from common.crypto.csr import new_csr
 from common.crypto.tls import Credentials, Identity
 from common.errors import Conflict, Forbidden, Unavailable
-from common.wire import rpc
+from common.wire import rpc, socket_relay
 from common.wire.frames import MESSAGE_LIMIT, accept_frames
 from common.wire.message_stream import StreamClosed
 from manager.ca import certificates
@@ -262,3 +262,34 @@ async def test_a_call_follows_no_redirect() -> None:
         with pytest.raises(Unavailable, match="redirect"):
             await caller.call(address, "POST", "/", {})
     assert seen == ["/"]
+
+
+@pytest.mark.parametrize("unread", [b"", b"this turns the close into a reset"])
+async def test_a_relay_keeps_its_stream_until_the_last_data_is_read(unread: bytes) -> None:
+    ended = asyncio.Event()
+
+    async def serve(request: web.Request) -> web.Response:
+        if request.path == "/relay":
+            stream = await rpc.accept_stream(request)
+            ours, theirs = socket.socketpair()
+            with ours:
+                with theirs:
+                    ours.sendall(unread)
+                    theirs.sendall(b"last")
+                ours.setblocking(False)
+                await socket_relay.relay(ours, stream)
+            ended.set()
+            await stream.close()
+        return web.Response()
+
+    async with server(serve) as address, client() as caller:
+        reader = await caller.stream(address, "/relay")
+        for _ in range(5):  # let the relay do all that it can
+            await caller.call(address, "GET", "/")
+        assert not ended.is_set()
+        assert await reader.receive() == b"last"
+        if not unread:
+            assert await reader.receive() == b""
+        with pytest.raises(StreamClosed):
+            await reader.receive()
+        await ended.wait()
