@@ -228,6 +228,21 @@ async def test_new_mounts_of_the_machine_reach_a_container_only_with_rslave(
     assert lines == [b"1\n" if arrives else b"0\n"]
 
 
+@pytest.mark.parametrize(("mode", "kept"), [("ro", b"0\n"), ("rprivate", b"1\n")])
+async def test_a_bind_around_the_state_directory_follows_the_unmounts_of_the_machine(
+    node: EngineNode, tmp_path: Path, shared: Path, mode: str, kept: bytes
+) -> None:
+    mount_here(shared / "sub")
+    host = HostConfig(binds=(f"{tmp_path}:/mnt:{mode}",))
+    ref = await begin(node, "read x; grep -c /mnt/shared/sub /proc/mounts", host, open_stdin=True)
+    sc.unmount(str(shared / "sub"), sc.MNT_DETACH)
+    stream = await node.engine.streams.attach(ref, stdin=True)
+    await stream.write(b"\n")
+    await node.engine.wait(ref)
+    await stream.close()
+    assert [line.data async for line in node.engine.streams.logs(ref)] == [kept]
+
+
 @pytest.mark.parametrize(("kind", "arrives"), [("", False), ("rslave", False), ("rshared", True)])
 async def test_mounts_of_a_container_reach_the_machine_only_with_rshared(
     node: EngineNode, shared: Path, kind: str, arrives: bool

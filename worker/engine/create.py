@@ -59,6 +59,7 @@ class Creation:
         self,
         *,
         default_log: LogConfig,
+        state_dir: Path,
         clock: Clock,
         ids: Ids,
         containers: ContainerTable,
@@ -71,6 +72,7 @@ class Creation:
         connections: Connections,
     ) -> None:
         self._default_log = default_log
+        self._state_dir = state_dir
         self._connections = connections
         self._clock = clock
         self._ids = ids
@@ -248,7 +250,11 @@ class Creation:
             return self._with_image(point, in_use)
         if point.type == "bind":
             await run_in_own_thread(partial(_check_source, point, request.make_source))
-            await read_in_thread(mount_propagation.check, point.source, point.propagation)
+            if point.propagation:
+                await read_in_thread(mount_propagation.check, point.source, point.propagation)
+            else:
+                choose = partial(mount_propagation.default, point.source, self._state_dir)
+                point = msgspec.structs.replace(point, propagation=await run_in_own_thread(choose))
             # A directory in the place of a socket or file would keep its program from starting.
             if request.make_source and await run_in_own_thread(Path(point.source).is_dir):
                 return msgspec.structs.replace(point, make_source=True)

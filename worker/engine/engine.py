@@ -159,6 +159,7 @@ class Engine:
         self._connections = Connections(containers=containers, disk=disk, networks=networks)
         self._creation = Creation(
             default_log=log_options.default(config),
+            state_dir=config.state_dir,
             clock=clock,
             ids=ids,
             containers=containers,

@@ -1,9 +1,19 @@
-"""Checks whether a bind mount can have the propagation that the user wants."""
+"""Chooses the propagation of a bind mount, or checks the one that the user wants."""
 
 import os
+from pathlib import Path
 
 from common.disk.mount_table import mount_of, read_mounts
 from common.errors import Invalid
+
+
+def default(source: str, state_dir: Path) -> str:
+    """Return the propagation for a bind mount that names none. "" means rprivate. It blocks.
+
+    As in Docker, a source such as / follows the machine's mounts. Otherwise, the container would
+    keep volumes and disks in use after they are unmounted.
+    """
+    return "rslave" if state_dir.resolve().is_relative_to(os.path.realpath(source)) else ""
 
 
 def check(source: str, wanted: str) -> None:
