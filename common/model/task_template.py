@@ -138,7 +138,25 @@ def check(text: str, *, calls: bool = False, is_secret: bool = False) -> None:
                 f'template {shown} has no end; for the braces themselves write {{{{"{{{{"}}}}'
             )
         given = dict.fromkeys(_CALLS if calls else (), _Any())
-        _render(text, Context(dict.fromkeys(_FIELDS, "1"), {}, given), is_secret)
+        # Only the check is strict, so that the tasks of stored services still start.
+        strict = {name: _refusing_mixed_types(FUNCTIONS[name]) for name in ("eq", "ne")}
+        known = Context(dict.fromkeys(_FIELDS, "1"), {}, given)
+        _render(text, known, is_secret, {**_FUNCTIONS, **strict})
+
+
+def _refusing_mixed_types(compare: Callable[..., bool]) -> Callable[..., bool]:
+    """Return a comparison that fails, as in Go, for a text and a number or boolean."""
+
+    def checked(*values: object) -> bool:
+        types = set(map(type, values))
+        if str in types and types & {int, float, bool}:
+            raise BadTemplate(
+                "incompatible types for comparison; "
+                'put the value in quotes, as in eq .Task.Slot "1"'
+            )
+        return compare(*values)
+
+    return checked
 
 
 def check_labels(text: str, labels: Mapping[str, str]) -> None:
@@ -186,8 +204,8 @@ class _Missing(BadTemplate):
         self.name = name
 
 
-def _render(text: str, context: Context, is_secret: bool) -> str:
-    functions = dict(_FUNCTIONS)
+def _render(text: str, context: Context, is_secret: bool, basic: Functions = _FUNCTIONS) -> str:
+    functions = dict(basic)
     kinds_read: set[str] = set()
     for kind, texts in context.calls.items():
         functions[kind] = _reader(kind, texts, kinds_read)

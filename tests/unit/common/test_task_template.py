@@ -20,6 +20,7 @@ CONTEXT = Context(
     ("text", "filled"),
     [
         ('{{if eq .Task.Slot "1"}}first{{else}}other{{end}}', "first"),
+        ('{{eq (len .Task.Slot) 1}} {{ne .Service.Labels.tier "back"}}', "true true"),
         ('{{join "-" .Service.Name .Task.Slot}}', "web-1"),
         ('{{printf "%s%03s" .Service.Name .Task.Slot}}', "web  1"),
         ('{{with index .Service.Labels "tier"}}{{.}}{{end}}', "front"),
@@ -76,3 +77,16 @@ def test_any_task_template_is_evaluated_or_refused(parts: list[str]) -> None:
             expand(text, CONTEXT)
         with contextlib.suppress(Invalid):
             check(text, calls=True)
+
+
+@pytest.mark.parametrize(
+    ("condition", "filled"),
+    [("eq .Task.Slot 1", "false"), ('eq .Task.Slot "2" 1', "false"), ("ne 1 .Task.Slot", "true")],
+)
+def test_only_stored_templates_may_compare_a_text_with_a_number(
+    condition: str, filled: str
+) -> None:
+    text = "{{" + condition + "}}"
+    with pytest.raises(Invalid, match="incompatible types for comparison"):
+        check(text)
+    assert expand(text, CONTEXT) == filled
