@@ -184,16 +184,6 @@ class ExternalRuntime:
             starter.failure = exec.Failure(128, f"cannot write its record: {error.strerror}")
             signal.pidfd_send_signal(pidfd, signal.SIGKILL)
 
-    def break_off(self) -> None:
-        """Let the starts fail that an earlier daemon has asked for."""
-        for container in self._supervisor.containers.values():
-            starter = container.process
-            if container.record is not None or starter is None or starter.pidfd < 0:
-                continue
-            if starter.session != self._link.session:
-                starter.failure = exec.Failure(128, "the daemon has restarted during the start")
-                signal.pidfd_send_signal(starter.pidfd, signal.SIGKILL)
-
     def _listen(self, container: Container) -> str:
         """Create a socket for the container's terminal, and return the socket's path.
 

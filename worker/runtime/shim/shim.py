@@ -174,8 +174,8 @@ class Shim:
 
         Containers whose end the daemon has confirmed are left out. If an earlier daemon has started
         a container that is not running yet, the shim process waits up to 10 seconds, because the
-        start may still fail. After that, it breaks off the starts of other runtimes, because they
-        have no process yet that it could list.
+        start may still fail. After that, it breaks off the start, because the daemon would take a
+        listed process for a container that runs.
         """
         self._list(request["n"], self._link.session, time.monotonic() + _LIST_S)
 
@@ -183,8 +183,8 @@ class Shim:
         if session != self._link.session:
             return
         if self._supervisor.is_starting and time.monotonic() < until + _BREAK_OFF_S:
-            if self._foreign is not None and time.monotonic() >= until:
-                self._foreign.break_off()
+            if time.monotonic() >= until:
+                self._supervisor.break_off()
             self._reactor.later(_LIST_RETRY_S, lambda: self._list(number, session, until))
             return
         for container in self._containers.values():

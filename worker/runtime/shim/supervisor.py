@@ -88,6 +88,18 @@ class Supervisor:
             process.failure = exec.Failure(128, f"cannot write its record: {error.strerror}")
             signal.pidfd_send_signal(process.pidfd, signal.SIGKILL)
 
+    def break_off(self) -> None:
+        """Let the starts fail that an earlier daemon has asked for."""
+        for container in self.containers.values():
+            process = container.process
+            if (
+                process is not None
+                and process.report >= 0
+                and process.session != self._link.session
+            ):
+                process.failure = exec.Failure(128, "the daemon has restarted during the start")
+                signal.pidfd_send_signal(process.pidfd, signal.SIGKILL)
+
     def follow(self, container: Container, process: Process) -> None:
         if process.report >= 0:
             self._reactor.watch(process.report, READ, lambda _: self._started(container))

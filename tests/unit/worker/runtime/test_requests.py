@@ -1,10 +1,11 @@
 """Tests how the shim process answers requests of the daemon."""
 
 import contextlib
+import signal
 import socket
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -13,6 +14,7 @@ from worker.runtime.reactor import Reactor
 from worker.runtime.shim.container import Container, OperationError, Process
 from worker.runtime.shim.server import DaemonConnection
 from worker.runtime.shim.shim import Shim
+from worker.runtime.shim.supervisor import Supervisor
 
 
 @pytest.mark.parametrize("error", [OverflowError("too large"), TypeError(), AssertionError()])
@@ -48,3 +50,22 @@ def test_an_exec_needs_a_container_whose_program_runs(process: Process, text: st
     request = {"n": 1, "container": "c", "exec": "e", "process": {"args": ["true"]}}
     with pytest.raises(OperationError, match=text):
         Shim.op_exec(shim, request, [0, 1, 2])
+
+
+def test_a_list_breaks_off_the_stuck_starts_of_an_earlier_daemon() -> None:
+    shim = Mock(_link=Mock(session=2))
+    with patch("worker.runtime.shim.supervisor.OomLog"):
+        shim._supervisor = Supervisor(Mock(), Mock(), shim._link)
+    stuck, of_runc, new = (Process(1, pidfd, report=9) for pidfd in (5, 6, 7))
+    new.session = 2
+    for process in (stuck, of_runc, new, Process(1, 8)):
+        container = Container(str(process.pidfd), "/missing", Mock())
+        container.process, container.record = process, None if process is of_runc else Mock()
+        shim._supervisor.containers[container.id] = container
+    with patch("signal.pidfd_send_signal") as send, patch("time.monotonic", return_value=100):
+        Shim._list(shim, 1, 2, until=101)
+        send.assert_not_called()
+        Shim._list(shim, 1, 2, until=100)
+    assert [call.args for call in send.call_args_list] == [(5, signal.SIGKILL), (6, signal.SIGKILL)]
+    assert stuck.failure is not None
+    shim._link.send.assert_not_called()
