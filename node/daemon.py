@@ -29,7 +29,12 @@ from common.protocol.usage_history import RouteTraffic
 from common.to_process import run_in_process
 from common.wire.message_stream import Stream
 from node.api.access.identify import IDENTIFY
-from node.daemon_directories import make_directories, only_daemon, pair_directories
+from node.daemon_directories import (
+    check_same_directories,
+    make_directories,
+    only_daemon,
+    pair_directories,
+)
 from node.host.limits import HEAD_LIMIT
 from node.host.malloc import freeze
 from node.host.systemd import (
@@ -55,7 +60,7 @@ from node.listeners.leader_proxy import LEADER_WAIT_S, caller_header, forward
 from node.listeners.named_connection import serve_named
 from node.listeners.tls_transport import server_context
 from node.membership.local_state import LocalNodeState
-from node.settings_check import check, check_same_directories
+from node.settings_check import check
 from node.worker import Worker
 from worker.builder.build_service import Builds
 from worker.engine.engine import Engine

@@ -92,6 +92,17 @@ def only_daemon(state_dir: Path) -> Iterator[None]:
         os.close(descriptor)
 
 
+def check_same_directories(new: DaemonConfig, old: DaemonConfig) -> None:
+    """Raise Invalid if `new` has other directories. It blocks.
+
+    This lets a daemon with containers refuse a reload, after which `pair_directories` would fail.
+    """
+    for name in ("state_dir", "run_dir"):
+        wanted, used = getattr(new, name), getattr(old, name)
+        if os.path.realpath(wanted) != os.path.realpath(used):
+            raise _changed(name, wanted, used)
+
+
 def pair_directories(config: DaemonConfig, patience_s: float = _SHIM_END_S) -> None:
     """Record that `state_dir` and `run_dir` belong together. It blocks.
 

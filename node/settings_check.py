@@ -52,17 +52,6 @@ def check(
         raise Invalid(str(error)) from error
 
 
-def check_same_directories(new: DaemonConfig, old: DaemonConfig) -> None:
-    """Raise Invalid if a daemon with `new` would lose the files of running containers. Blocks."""
-    for name in ("state_dir", "run_dir"):
-        wanted, used = getattr(new, name), getattr(old, name)
-        if os.path.realpath(wanted) != os.path.realpath(used):
-            raise Invalid(
-                f"{name} = {str(wanted)!r} cannot take effect while containers run with their "
-                f"files in {used}: stop them first, or reboot the machine"
-            )
-
-
 def _check(
     new: DaemonConfig,
     old: DaemonConfig,
