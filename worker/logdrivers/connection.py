@@ -15,6 +15,7 @@ from common.asyncio_tasks import read_in_thread
 from common.backoff import Backoff
 from common.crypto.tls import public_client_context
 from common.errors import describe
+from common.wire import transports
 from worker.logdrivers.driver import TLS, Endpoint
 
 _CONNECT_S = 10.0
@@ -126,10 +127,10 @@ class Connection:
             # TLS pauses when the buffer reaches the limit, which an empty one does if that is 0.
             self._stream[1].transport.set_write_buffer_limits(1 if self._endpoint.tls else 0)
         reader, writer = self._stream
-        if writer.is_closing():  # uvloop's `write` would raise RuntimeError
-            raise reader.exception() or ConnectionResetError("the server closed the connection")
+        if reason := reader.exception():  # such as a refused certificate
+            raise reason
         async with asyncio.timeout(_SEND_S):
-            writer.write(b"".join(packets))
+            transports.write(writer, b"".join(packets))
             await writer.drain()
             if self._answer is not None:
                 await _hear(reader, b"".join(map(self._answer, packets)))
