@@ -221,7 +221,8 @@ class Images:
             if for_build and wanted != manifests.platform():
                 named = []
             elif wanted != manifests.platform() and self.has_name(by_digest.key):
-                # Tasks find their image by the digest of the index, and could not run this one.
+                # Tasks find their image by the digest of the index, so that name stays with the
+                # image that has it. The one for another platform gets its manifest's digest.
                 named = [named[0], reference.with_digest(pulled.record.manifests[0])]
             users = await self._users(pulled.record.id, by_digest, auth, user)
             before = self._store.index.tags.get(reference.key)

@@ -206,7 +206,9 @@ class Connection:
                 raise refusal_of_other(self.host, party, response.status, "")
             answer = await self._read_token(response)
         if not party:
-            self._scopes = scopes  # only now: a refused scope would spoil all later tokens
+            # Keep only accepted scopes: every later request for a token repeats them, and would
+            # be refused, too.
+            self._scopes = scopes
             self.identity_token = answer.refresh_token
         return answer.value
 
