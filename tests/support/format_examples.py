@@ -20,7 +20,9 @@ import pytest
 from aiohttp import web
 from cronsim import CronSim
 
+from common.config import DaemonConfig
 from common.crypto.encryption import DataKey
+from common.errors import Unavailable
 from common.model.base import ZERO_TIME
 from common.model.container import ContainerConfig, ContainerCreate, HostConfig
 from common.model.service import Service, ServiceSpec
@@ -53,6 +55,7 @@ from manager.store.change import (
 )
 from manager.store.snapshot_codec import MAGIC, pieces
 from manager.store.tables import Tables
+from node.daemon_directories import make_directories, pair_directories
 from node.membership.serving.cluster_listener import Listener
 from tests.support.fake_shim import FakeShim, Kept, fake_engine
 from tests.support.format_shapes import plain
@@ -68,6 +71,7 @@ from worker.runtime.plan import Log
 from worker.runtime.shim import handover
 from worker.runtime.shim.shim import Shim
 from worker.runtime.shim.supervisor import Supervisor
+from worker.volumes.mount_refs import MountRefs
 
 Json = Any
 
@@ -200,6 +204,15 @@ def digests() -> Json:
     tasks = Digest()
     tasks.add(task_fingerprint(TASK))
     return {"network": digest(items), "tasks": tasks.text}
+
+
+def digest_with_ports() -> Json:
+    """Return the digest of a task that has other target ports than its service."""
+    ports = (PublishedPort(protocol="tcp", published=80, target=8081),)
+    backend = IngressBackend(
+        task_id="t1", service_id="s1", node_id="n1", address="10.192.0.2", ports=ports
+    )
+    return digest([backend])
 
 
 def frame() -> Json:
@@ -406,3 +419,39 @@ def agent_journal() -> Json:
         return {"version": version, "tables": plain(tables)}
 
     return in_directory(make)
+
+
+def paired_directories() -> Json:
+    """Return the files by which `state_dir` and `run_dir` name each other."""
+
+    def write(directory: Path) -> Json:
+        config = DaemonConfig(state_dir=directory / "state", run_dir=directory / "run")
+        make_directories(config)
+        pair_directories(config)
+        return _text_files(directory)
+
+    return in_directory(write)
+
+
+def lost_mount() -> Json:
+    """Return the files of a volume whose broken mount could not be replaced."""
+
+    def write(directory: Path) -> Json:
+        driver = Mock(attach=Mock(side_effect=Unavailable("no answer")))
+        with (
+            patch("worker.volumes.mount_refs.remove_lost", return_value=True),
+            pytest.raises(Unavailable),
+        ):
+            asyncio.run(MountRefs().take("v", "c1", driver, directory / "_data"))
+        return _text_files(directory)
+
+    return in_directory(write)
+
+
+def _text_files(directory: Path) -> Json:
+    """Return the texts of all files by their paths, as if `directory` were the root."""
+    return {
+        str(path.relative_to(directory)): path.read_text().replace(str(directory.resolve()), "")
+        for path in sorted(directory.rglob("*"))
+        if path.is_file()
+    }
