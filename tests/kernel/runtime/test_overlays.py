@@ -1,9 +1,9 @@
 """Mounts image layers in all ways that different kernels need."""
 
-import contextlib
 import os
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -92,12 +92,11 @@ def test_an_overlay_stores_changed_files_completely(
     for name in ("lower/folder", "upper", "work"):
         (tmp_path / name).mkdir(parents=True)
     (tmp_path / "lower/file").write_bytes(b"x" * 10_000)
-    with contextlib.ExitStack() as stack:
-        for name in ("redirect_dir", "metacopy"):
-            setting = Path("/sys/module/overlay/parameters", name)
-            stack.callback(setting.write_text, setting.read_text())
-            setting.write_text("Y")
-        lower, upper, work = (str(tmp_path / name) for name in ("lower", "upper", "work"))
+    context = sc.fsopen("overlay")
+    for name in ("redirect_dir", "metacopy"):
+        sc.fsconfig(context, name, "on")  # like a default, it holds unless it is set again
+    lower, upper, work = (str(tmp_path / name) for name in ("lower", "upper", "work"))
+    with patch.object(sc, "fsopen", return_value=context):
         root = mount((lower,), upper, work)
     found = Path(f"/proc/self/fd/{root}")
     try:
