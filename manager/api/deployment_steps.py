@@ -11,7 +11,7 @@ from common.model.network import Network
 from common.model.secret import Config, Secret
 from common.model.service import Service, ServiceSpec
 from common.model.stack import StackPart, StackSpec
-from common.model.task import Task, TaskState
+from common.model.task import Task
 from manager.api import stacks
 from manager.api.stacks import Outcome
 from manager.deployments import order, progress
@@ -204,7 +204,7 @@ def _has_failed(view: View, service: Service, now: dt.datetime) -> bool:
     if service.spec.mode.is_job:
         return False
     ended = progress.given_up(progress.of_service(view, service, now).tasks)
-    return any(task.status.state is not TaskState.COMPLETE for task in ended)
+    return any(progress.is_failure(service, task) for task in ended)
 
 
 def skip_run(tx: Tx, service: Service) -> Service:

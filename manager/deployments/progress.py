@@ -23,6 +23,7 @@ from manager.orchestrator.reconcile_state import (
     key_of,
 )
 from manager.specs import defaults, extensions, revisions
+from manager.specs.servers import is_server
 from manager.specs.task_dirty import is_dirty
 from manager.store.view import View
 
@@ -147,12 +148,10 @@ def _of_lasting(
     if status is not None and update.is_under_way(service):
         waits = update_waits(service)
         return Progress(f"{text}: {waits}" if waits else _with_trouble(text, tasks))
-    if ended := given_up(tasks):
-        # Without restarts, a command may be meant to end. But not one that has to answer.
-        serves = defaults.endpoint_ports(spec) or extensions.parse_stored(spec).routes
-        if bad := [task for task in ended if serves or task.status.state is not TaskState.COMPLETE]:
-            failure = f"a task ended and will not be restarted: {ending(bad[-1])}"
-            return Progress(text, failure=failure, task=bad[-1])
+    ended = given_up(tasks)
+    if bad := [task for task in ended if is_failure(service, task)]:
+        failure = f"a task ended and will not be restarted: {ending(bad[-1])}"
+        return Progress(text, failure=failure, task=bad[-1])
     if is_global and not wanted:
         return Progress(f"{text}: {NO_NODE}")
     if len(running) + len(ended) != wanted or serving > len(running):
@@ -181,6 +180,11 @@ def given_up(tasks: Sequence[Task]) -> list[Task]:
         if time_limit.has_hit(task)
         or (task.desired_state is TaskState.SHUTDOWN and has_exited(task) and _may_give_up(task))
     ]
+
+
+def is_failure(service: Service, ended: Task) -> bool:
+    """Without restarts, a command may be meant to end. But not one that has to answer."""
+    return ended.status.state is not TaskState.COMPLETE or is_server(service)
 
 
 def _may_give_up(task: Task) -> bool:

@@ -28,7 +28,7 @@ from manager.diagnosis import (
 from manager.diagnosis.advice import Advice, counted, listed, start
 from manager.diagnosis.placement_advice import nowhere
 from manager.diagnosis.survey import Survey
-from manager.diagnosis.task_advice import advice_for, is_server, waits
+from manager.diagnosis.task_advice import advice_for, waits
 from manager.history.timeline import TimelineEntry
 from manager.orchestrator import dependencies
 from manager.orchestrator.global_services import takes_new
@@ -36,6 +36,7 @@ from manager.orchestrator.reconcile_state import ServiceContext, TaskPlan, has_e
 from manager.orchestrator.restart import may_restart
 from manager.specs import unnamed_volumes
 from manager.specs.local_volumes import has_local_data
+from manager.specs.servers import is_server
 from manager.store.view import View
 from manager.volume_rules import hazards, homes
 from manager.volume_rules.nodes import successor, to_type

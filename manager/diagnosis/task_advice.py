@@ -30,9 +30,10 @@ from manager.orchestrator.reconcile_state import (
     node_is_down,
 )
 from manager.orchestrator.restart import has_given_up, stop_limit
-from manager.specs import databases, defaults, extensions
+from manager.specs import extensions
 from manager.specs.backup_names import restore_name
 from manager.specs.local_volumes import has_local_data
+from manager.specs.servers import is_server
 from manager.specs.task_dirty import is_dirty
 from manager.store.view import View
 from manager.volume_rules.nodes import name_of
@@ -48,16 +49,6 @@ _LISTEN = (
 def waits(task: Task) -> bool:
     """Whether `task` should run, but does not run yet."""
     return task.desired_state.to_run and task.status.state < TaskState.RUNNING
-
-
-def is_server(service: Service) -> bool:
-    """Whether `service` has to answer, so that even an end with exit code 0 is an outage."""
-    spec, container = service.spec, service.spec.task_template.container_spec
-    return not spec.mode.is_job and bool(
-        defaults.endpoint_ports(spec)
-        or extensions.parse_stored(spec).routes
-        or (container and databases.served_by(container))
-    )
 
 
 def advice_for(survey: Survey, service: Service, tasks: Sequence[Task]) -> Advice:

@@ -1,5 +1,7 @@
 """Tests what deployments need beside their specs: the proxy's ports, logins, and named objects."""
 
+import asyncio
+
 import pytest
 from msgspec.structs import replace
 
@@ -12,7 +14,8 @@ from common.model.image import RegistryAuth
 from common.model.routes import PROXY
 from common.model.secret import SecretSpec
 from common.model.service import EndpointSpec
-from common.model.task import PortConfig
+from common.model.stack import StackSpec
+from common.model.task import PortConfig, RestartPolicy, TaskState
 from common.version import VERSION
 from manager.routes import proxy_service
 from tests.sim import test_deployments
@@ -88,3 +91,21 @@ async def test_a_role_cannot_replace_what_a_held_service_of_an_admin_will_get(cl
         await cluster.start(stack(3))
         await secrets.renew("s_key", own)
     cluster.leader.start()
+
+
+@pytest.mark.parametrize(
+    ("image", "ports", "is_started"),
+    [("postgres", [], True), ("nginx", [PortConfig(target_port=80)], True), ("seed", [], False)],
+)
+async def test_a_deployment_starts_a_server_that_has_ended_with_exit_code_0(
+    cluster, image, ports, is_started
+):
+    policy = RestartPolicy(condition="on-failure")
+    one = build.service("s_one", image=f"{image}:1", ports=ports, restart=policy)
+    spec = StackSpec(name="s", services=(one.spec,))
+    await cluster.deploy(spec)
+    [task] = cluster.tasks(image)
+    await cluster.put(replace(task, status=replace(task.status, state=TaskState.COMPLETE)))
+    await asyncio.sleep(30)
+    assert (await cluster.deploy(spec)).state == "succeeded"
+    assert bool(cluster.tasks(image)) is is_started
