@@ -9,7 +9,7 @@ import datetime as dt
 from collections.abc import Sequence
 
 from common.model.deployment import Step
-from common.model.node import Node, NodeState
+from common.model.node import Availability, Node, NodeState
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from manager.control.chunked import by_age
@@ -26,6 +26,7 @@ from manager.specs import defaults, extensions, revisions
 from manager.specs.servers import is_server
 from manager.specs.task_dirty import is_dirty
 from manager.store.view import View
+from manager.volume_rules.nodes import name_of
 
 # A task without a health check in its spec has to run for so long, as in the docker command.
 STABLE = dt.timedelta(seconds=5)
@@ -38,6 +39,7 @@ class Progress:
 
     `failure` says why the service will not get ready, and `task` is the one that shows it.
     `overtaken` says what somebody else has done with the service. `tasks` are those that count.
+    `blocked` says why a task that it needs is not even created.
     """
 
     text: str
@@ -45,6 +47,7 @@ class Progress:
     failure: str = ""
     task: Task | None = None
     overtaken: str = ""
+    blocked: str = ""
     service: Service | None = None
     tasks: Sequence[Task] = ()
 
@@ -154,11 +157,22 @@ def _of_lasting(
         return Progress(text, failure=failure, task=bad[-1])
     if is_global and not wanted:
         return Progress(f"{text}: {NO_NODE}")
+    if is_global and (blocked := _kept_by_pause(view, service, everything)):
+        return Progress(f"{text}: {blocked}", blocked=blocked)
     if len(running) + len(ended) != wanted or serving > len(running):
         return Progress(_with_trouble(text, tasks))
     if not _has_check(service) and any(deadline(now, t.updated_at, STABLE) for t in running):
         return Progress(f"{text}; waiting {STABLE.seconds} s to see that they stay up")
     return Progress(f"{text}, {len(ended)} completed" if ended else f"{text}: converged", True)
+
+
+def _kept_by_pause(view: View, service: Service, tasks: Sequence[Task]) -> str:
+    """Say which paused node the update of a global service has left out, or return ""."""
+    for task in filter(is_active, tasks):
+        node = view.get(Node, task.node_id)
+        if node and node.spec.availability is Availability.PAUSE and _is_old(view, service, task):
+            return f"node {name_of(node)} is paused, and keeps its old task; activate or drain it"
+    return ""
 
 
 def update_waits(service: Service) -> str:

@@ -53,6 +53,7 @@ class Setbacks:
             for _, one, service in left
             for activity, reason in self._states(service, one.tasks)
         ]
+        states += [(Activity.BLOCKED, one.blocked, of) for _, one, of in left if one.blocked]
         if not states:
             self._moved_at = now
             return None

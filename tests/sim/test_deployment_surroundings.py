@@ -11,6 +11,7 @@ from common.model.caller import acting_as
 from common.model.cluster import Cluster
 from common.model.extension_labels import ROUTE, ROUTE_PASSWORD, ROUTE_TRUSTED, STACK
 from common.model.image import RegistryAuth
+from common.model.node import Availability
 from common.model.routes import PROXY
 from common.model.secret import SecretSpec
 from common.model.service import EndpointSpec
@@ -109,3 +110,17 @@ async def test_a_deployment_starts_a_server_that_has_ended_with_exit_code_0(
     await asyncio.sleep(30)
     assert (await cluster.deploy(spec)).state == "succeeded"
     assert bool(cluster.tasks(image)) is is_started
+
+
+async def test_a_deployment_names_a_paused_node_that_keeps_the_old_global_task(cluster):
+    def agents(version):
+        agent = build.service("s_agent", image=f"agent:{version}", global_=True)
+        return StackSpec(name="s", services=(agent.spec,))
+
+    await cluster.deploy(agents(1))
+    await cluster.put(build.node("n1", availability=Availability.PAUSE))
+    assert (await cluster.deploy(agents(1))).state == "succeeded"
+    assert "node n1 is paused" in (await cluster.deploy(agents(2))).error
+    await cluster.put(build.node("n1"))
+    await asyncio.sleep(60)
+    assert (cluster.serving("agent"), cluster.problems()) == (["agent:2"] * 3, [])
