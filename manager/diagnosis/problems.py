@@ -334,7 +334,8 @@ def _of_service(
         yield _too_few(survey, service, tasks, status, history)
     elif not wanted and service.spec.mode.global_ is not None:
         if not (advice := nowhere(survey, service)).passes:
-            yield _advised(service, "runs on no node", advice, severity="warning")
+            severity = "error" if is_server(service) else "warning"
+            yield _advised(service, "runs on no node", advice, severity=severity)
         elif not (advice := advice_for(survey, service, tasks)).passes:
             yield _advised(service, "runs on no node", advice)
     elif state and not explained and (stuck := update_advice.stuck(survey, service, tasks)):

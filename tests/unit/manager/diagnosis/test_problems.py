@@ -365,3 +365,17 @@ async def test_a_proxy_that_fails_on_one_node_affects_the_services_with_routes(l
     found = await every_problem(view, view, (), (), START, "m1", only=web)
     errors = [one.name for one in found if one.severity == "error"]
     assert errors == [routes.PROXY] * len(labels)
+
+
+@pytest.mark.parametrize(
+    ("settings", "severity"),
+    [
+        ({}, "warning"),
+        ({"image": "postgres:17"}, "error"),
+        ({"ports": [PortConfig(target_port=80)]}, "error"),
+    ],
+)
+async def test_a_global_server_without_a_node_is_an_error(settings, severity):
+    web = build.service(global_=True, constraints=["node.labels.edge==true"], **settings)
+    [problem] = await problems(build.node("m1"), web)
+    assert (problem.severity, problem.text) == (severity, "runs on no node")
