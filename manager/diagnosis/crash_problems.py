@@ -10,6 +10,7 @@ from manager.diagnosis.problems import Problem
 from manager.diagnosis.task_advice import after_end
 from manager.history.timeline import AGE_MAX, TimelineEntry
 from manager.orchestrator.reconcile_state import TaskPlan
+from manager.specs.servers import is_server
 from manager.store.view import View
 
 CRASHES = 3  # so many in a row, in one slot and within an hour, are a crash loop
@@ -18,13 +19,16 @@ CRASHES = 3  # so many in a row, in one slot and within an hour, are a crash loo
 def crash_problems(
     view: View, history: Iterable[TimelineEntry], now: dt.datetime
 ) -> Iterator[Problem]:
-    for id in sorted({entry.id for entry in history if entry.node_id}):
+    failed = {entry.id for entry in history if entry.node_id}
+    # The timeline has no entry for an end with exit code 0.
+    done = {task.service_id for task in view.all(Task) if task.status.state is TaskState.COMPLETE}
+    for id in sorted(failed | done):
         service = view.get(Service, id)
         if service is None or service.pending_delete or service.spec.mode.is_job:
             continue
         slots = TaskPlan(view.find(Task, service_id=id)).slots().values()
         recent = (slot.tasks[-CRASHES - 1 :] for slot in slots if len(slot.tasks) > CRASHES)
-        if tasks := next((tasks for tasks in recent if _is_loop(tasks, now)), None):
+        if tasks := next((tasks for tasks in recent if _is_loop(service, tasks, now)), None):
             advice = after_end(view, service, tasks, tasks[-2])
             yield Problem(
                 severity="error",
@@ -38,12 +42,13 @@ def crash_problems(
             )
 
 
-def _is_loop(tasks: Sequence[Task], now: dt.datetime) -> bool:
+def _is_loop(service: Service, tasks: Sequence[Task], now: dt.datetime) -> bool:
     """Whether all `tasks` but the last have crashed, and it has not run twice as long as they."""
     *earlier, last = tasks
     if not last.status.state is last.desired_state is TaskState.RUNNING:
         return False  # the missing task is reported
-    if any(task.status.state is not TaskState.FAILED or task.spec != last.spec for task in earlier):
+    crashes = (TaskState.FAILED, TaskState.COMPLETE) if is_server(service) else (TaskState.FAILED,)
+    if any(task.status.state not in crashes or task.spec != last.spec for task in earlier):
         return False
     # The first one may have run for weeks. A task's end is its successor's creation, which is
     # measured by the leader's clock.

@@ -379,3 +379,20 @@ async def test_a_global_server_without_a_node_is_an_error(settings, severity):
     web = build.service(global_=True, constraints=["node.labels.edge==true"], **settings)
     [problem] = await problems(build.node("m1"), web)
     assert (problem.severity, problem.text) == (severity, "runs on no node")
+
+
+@pytest.mark.parametrize("ports", [[PortConfig(target_port=80)], []])
+async def test_a_server_that_keeps_ending_with_exit_code_0_is_in_a_crash_loop(ports):
+    store, web = memory_store(), build.service(ports=ports)
+    ended = {
+        "state": TaskState.COMPLETE,
+        "desired": TaskState.SHUTDOWN,
+        "start_after": START - dt.timedelta(minutes=1),
+    }
+    tasks = [build.task(web, id=f"a{n}", node="m1", **ended) for n in range(3)]
+    tasks.append(build.task(web, id="b", node="m1", state=TaskState.RUNNING))
+    await store.update(lambda tx: [tx.put(item) for item in (build.node("m1"), web, *tasks)])
+    view = store.view()
+    await store.close()
+    found = await every_problem(view, view, (), (), START, "m1")
+    assert [one.text for one in found] == ["its tasks keep failing"] * len(ports)
