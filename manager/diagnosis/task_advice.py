@@ -152,14 +152,16 @@ def _without_addresses(view: View, service: Service, tasks: Sequence[Task]) -> A
     """Return the advice for tasks to which the allocator cannot give addresses or ports."""
     task = tasks[0]
     wishes = task.spec.networks or service.spec.networks
-    networks = [network for wish in wishes if (network := view.get(Network, wish.target))]
-    for network in networks:
+    networks = [(wish, network) for wish in wishes if (network := view.get(Network, wish.target))]
+    for wish, network in networks:
         name = network.spec.name
         if network.allocation_error or f"network {name}:" in task.status.err:
             new = f"{name}-2"
+            aliases = "".join(f",alias={alias}" for alias in wish.aliases)
+            added = f"name={new}{aliases}" if aliases else new
             steps = (
-                command("network", "create", "--driver", "overlay", new),
-                update(service, "--network-rm", name, "--network-add", new),
+                command("network", "create", "--driver", "overlay", *_flags_of(network), new),
+                update(service, "--network-rm", name, "--network-add", added),
             )
             way = "move it, and the services that it talks to, to a new network: " + joined(
                 "; ", steps
@@ -180,6 +182,20 @@ def _without_addresses(view: View, service: Service, tasks: Sequence[Task]) -> A
             change = update(service, "--publish-rm", target, "--publish-add", target)
             return Advice((), ("let the cluster choose a free port: " + change,))
     return Advice((), ("free what is named, or change the service's networks or ports",))
+
+
+def _flags_of(network: Network) -> list[str]:
+    """Return the flags that create a network like `network`, but without its subnets."""
+    spec = network.spec
+    wanted = {
+        "--internal": spec.internal,
+        "--attachable": spec.attachable,
+        "--ipv6": spec.enable_ipv6,
+    }
+    return [flag for flag, is_on in wanted.items() if is_on] + [
+        "--opt",
+        "encrypted",
+    ] * spec.encrypted
 
 
 def _on_lost_nodes(view: View, service: Service, tasks: Sequence[Task]) -> Iterator[Advice]:

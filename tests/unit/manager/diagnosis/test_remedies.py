@@ -538,3 +538,19 @@ async def test_a_global_service_lacks_no_task_on_a_drained_node(cluster):
     await cause(cluster, SITUATIONS["global service without attempts on one node"][0])
     await cluster.run("node update --availability drain m2")
     assert await cluster.problems() == []
+
+
+async def test_the_way_out_of_a_full_network_keeps_its_protection_and_the_aliases(cluster):
+    flags = "--internal --attachable --opt encrypted"
+    await cluster.describe("m1", tunnel_key="key")
+    await cluster.run(
+        f"network create -d overlay {flags} --subnet 10.9.0.0/29 net",
+        f"{WEB} --replicas 9 --network name=net,alias=app web:1",
+    )
+    [problem] = await cluster.problems("web")
+    assert ways(problem)[0] == [
+        f"network create --driver overlay {flags} net-2",
+        "service update --network-rm net --network-add name=net-2,alias=app web",
+    ]
+    await cluster.run(*ways(problem)[0])
+    assert await cluster.problems("web") == []
