@@ -1,7 +1,7 @@
 """Serves the HTTP API to the certificates of `shoal access`, and ends their requests with them.
 
 A manager opens the port only while the cluster has an access. The certificate that it shows there
-exists only in its memory, and is made again when its names change.
+exists only in its memory, and is made again when its names change or the clock is set.
 """
 
 import asyncio
@@ -38,6 +38,7 @@ RETRY_S = 5.0  # after the port could not be opened
 # Without a leader for longer, a manager may have missed a revocation. An election is shorter.
 LEADERLESS_S = 5.0
 _OPEN_S = 20.0  # how long a new access waits for the port
+_CLOCK_STEP_S = 600.0  # a certificate stays valid if the clock is set back by less
 _ONLY_MANAGERS = "only managers accept certificates of `shoal access`; ask one"
 
 Serve = Callable[[socket.socket, ssl.SSLContext], Awaitable[asyncio.Server]]
@@ -162,7 +163,8 @@ class AccessPort:
                 return
             hosts = frozenset(host for access in view.all(Access) for host in access.hosts)
             own = {one.addresses for one in self._machine.facts.interfaces if one.leads_out}
-            wanted = (root.certificate, hosts, own, self._listen(), self._manager.address)
+            clock = self._machine.facts.clock_offset_s // _CLOCK_STEP_S
+            wanted = (root.certificate, hosts, own, clock, self._listen(), self._manager.address)
             if self._served == wanted or now < self._retry_at:
                 return
             try:

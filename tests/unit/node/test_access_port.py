@@ -1,6 +1,7 @@
 """Tests that the port of `shoal access` follows the addresses of its machine."""
 
 import contextlib
+import datetime as dt
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -21,6 +22,7 @@ class Machine:
 
     def __init__(self, patch, **settings):
         self.open, self.names, self.interfaces = [], [], []
+        self.clock_offset_s = 0.0
         patch.setattr(access_port, "machine_interfaces", lambda: self.interfaces)
         patch.setattr(access_port, "bind", lambda host, *_: contextlib.nullcontext(host))
         patch.setattr(access_port, "run_in_process", self._issue)
@@ -31,7 +33,7 @@ class Machine:
         self.port._manager = SimpleNamespace(store=SimpleNamespace(view=lambda: view))
 
     async def _issue(self, issue, *words):
-        self.names = words[2]
+        self.names, self.valid_from = words[2:4]
         return issue(*words)
 
     async def _serve(self, host, _):
@@ -68,3 +70,13 @@ async def test_the_port_is_left_to_the_api_only_at_the_same_address(monkeypatch,
     machine.port.own_context = Mock()
     await machine.has("192.0.2.1")
     assert machine.open == bound
+
+
+async def test_the_certificate_is_made_again_when_a_wrong_clock_is_set(monkeypatch):
+    machine, now = Machine(monkeypatch), SystemClock().now()
+    machine.port._clock = Mock(now=lambda: now + dt.timedelta(seconds=machine.clock_offset_s))
+    for hours in (8, 0):
+        machine.clock_offset_s = hours * 3600.0
+        await machine.has("192.0.2.1")
+    assert machine.valid_from == now
+    assert machine.open == ["0.0.0.0"]
