@@ -49,6 +49,7 @@ _ABLE = (
     "gateway.solve.metadata",
     "reference.output",
 )
+_OPERATIONS = ("source.local", "exporter.multiple")  # the same for features of the builder
 Message = dict[str, Any]
 
 
@@ -184,7 +185,8 @@ class Service:
 
     async def _ping(self, request: Message, _: Mapping[str, Any]) -> AsyncIterator[Message]:
         able = [{"id": name, "enabled": True} for name in _ABLE]
-        yield {"frontend": able, "operations": [{"id": "source.local", "enabled": True}]}
+        operations = [{"id": name, "enabled": True} for name in _OPERATIONS]
+        yield {"frontend": able, "operations": operations}
 
     async def _solve_dockerfile(
         self, request: Message, about: Mapping[str, Any]

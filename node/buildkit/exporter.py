@@ -41,12 +41,14 @@ class Outputs(NamedTuple):
 
 def asked(given: Sequence[Mapping[str, Any]]) -> Outputs:
     """Return the outputs in a client's request. Raises NotSupported."""
+    names: list[str] = []
     image, others = None, {}
     for number, one in enumerate(given):
         if any(name.startswith("annotation") for name in one["attrs"]):
             raise NotSupported("--annotation is not supported: use --label")
         if one["type"] in _IMAGES:
-            image = one["attrs"]
+            names += filter(None, one["attrs"].get("name", "").split(","))
+            image = {**one["attrs"], "name": ",".join(dict.fromkeys(names))}
         elif one["type"] in ("tar", "local"):
             others[number] = one["type"]
         else:

@@ -312,3 +312,16 @@ def test_a_copy_finds_files_that_the_client_sends_only_for_another(
     assert os.listdir(tmp_path / "out/a") == ["link"]
     (tmp_path / "Dockerfile").write_text("FROM scratch\nCOPY lib/*.css /a/\n")
     assert "COPY failed" in build(str(tmp_path))
+
+
+@pytest.mark.skipif(not BUILDX.exists(), reason="docker-buildx is not installed")
+def test_a_build_can_have_several_outputs(docker: Docker, tmp_path: Path) -> None:
+    """`--load --push` are two outputs, too."""
+    (tmp_path / "Dockerfile").write_text("FROM scratch\nCOPY Dockerfile /a")
+    outputs = ["type=image,name=first:1", "type=docker,name=second:1"]
+    outputs += [f"type=local,dest={tmp_path / 'out'}", f"type=tar,dest={tmp_path / 'out.tar'}"]
+    docker("buildx", "build", *(f"--output={one}" for one in outputs), str(tmp_path))
+    assert docker("images", "-q", "first:1") == docker("images", "-q", "second:1") != ""
+    assert (tmp_path / "out/a").exists()
+    with tarfile.open(tmp_path / "out.tar") as tar:
+        assert "a" in tar.getnames()
