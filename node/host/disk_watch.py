@@ -13,6 +13,7 @@ from common.disk.disk_room import Room
 CHECK_S = 10.0  # time between two checks of the free space
 COUNT_S = 3600.0  # time between two measurements of all directories, while a disk is nearly full
 _NOISE = 1 << 20  # bytes; a smaller change of the free space is no news
+_NOISE_FILES = 100  # the same for free inodes
 
 log = logging.getLogger(__name__)
 
@@ -74,7 +75,14 @@ def _is_like(before: Room, now: Room) -> bool:
     """
     if now.is_full and not before.is_full:
         return False
-    return before.free // 2 - _NOISE <= now.free <= before.free * 5 // 4 + _NOISE
+    counts_files = before.lacks_files or now.lacks_files
+    if counts_files and not _is_near(before.free_files, now.free_files, _NOISE_FILES):
+        return False
+    return _is_near(before.free, now.free, _NOISE)
+
+
+def _is_near(before: int, now: int, noise: int) -> bool:
+    return before // 2 - noise <= now <= before * 5 // 4 + noise
 
 
 def _rooms(state_dir: Path) -> dict[Path, Room]:

@@ -80,3 +80,14 @@ async def test_a_disk_warning_lists_only_the_directories_on_this_disk(
     assert "Shoal has there: caches of builds 0 MB; on that node, caches" in main
     assert second.startswith(f"the disk of {tmp_path}/state/images is nearly full")
     assert "Shoal has there: volumes 0 MB, images 0 MB; on that node, volume" in second
+
+
+async def test_the_warning_follows_the_free_inodes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    watch = DiskWatch(tmp_path)
+    for left in (40_000, 900, 0, 30_000):
+        room = Room(100 * GB, 50 * GB, 1_000_000, left)
+        monkeypatch.setattr(disk_room, "read_room", lambda _, room=room: room)
+        await watch.check()
+        assert f"only {left} more files fit" in watch.warnings[0]
