@@ -57,14 +57,19 @@ def read_room(directory: Path) -> Room:
     return Room(found.f_blocks * unit, found.f_bavail * unit, found.f_files, found.f_favail)
 
 
-def warning(directory: Path, room: Room, found: list[Consumer]) -> str:
-    """Return a warning: what is used up, which files are the largest, and what to do."""
+def summary(directory: Path, room: Room) -> str:
+    """Return the beginning of `warning`, for which no files have to be measured."""
     left = f"{size_text(room.free)} are free"
     if room.lacks_files:
         left = f"only {room.free_files} more files fit"
-    parts = [f"the disk of {directory} is nearly full: {left}"]
     if room.is_full:
-        parts = [f"{DISK_FULL}, that of {directory}: {left}, so builds fail and logs are dropped"]
+        return f"{DISK_FULL}, that of {directory}: {left}, so builds fail and logs are dropped"
+    return f"the disk of {directory} is nearly full: {left}"
+
+
+def warning(directory: Path, room: Room, found: list[Consumer]) -> str:
+    """Return a warning: what is used up, which files are the largest, and what to do."""
+    parts = [summary(directory, room)]
     sizes = consumers.totals(found)
     if taken := consumers.largest(sizes):
         parts.append(f"Shoal has there: {taken}")

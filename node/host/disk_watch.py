@@ -12,6 +12,7 @@ from common.disk.disk_room import Room
 
 CHECK_S = 10.0  # time between two checks of the free space
 COUNT_S = 3600.0  # time between two measurements of all directories, while a disk is nearly full
+_MEASURE_S = 5.0  # how long a warning waits to name the largest files
 _NOISE = 1 << 20  # bytes; a smaller change of the free space is no news
 _NOISE_FILES = 100  # the same for free inodes
 
@@ -56,12 +57,22 @@ class DiskWatch:
         same = low.keys() == before.keys() and all(_is_like(before[at], low[at]) for at in low)
         if same and (not low or now - self._counted < COUNT_S):
             return
+
+        def warn_briefly() -> None:
+            if not same:
+                self.warnings = tuple(disk_room.summary(at, low[at]) for at in sorted(low))
+
+        # It takes minutes to measure millions of files, and the warning must not wait for that.
+        late = asyncio.get_running_loop().call_later(_MEASURE_S, warn_briefly)
         warnings = []
-        for directory in sorted(low):
-            found = await read_in_thread(
-                consumers.measure, self._state_dir, directory, self._names()
-            )
-            warnings.append(disk_room.warning(directory, rooms[directory], found))
+        try:
+            for directory in sorted(low):
+                found = await read_in_thread(
+                    consumers.measure, self._state_dir, directory, self._names()
+                )
+                warnings.append(disk_room.warning(directory, rooms[directory], found))
+        finally:
+            late.cancel()
         self.warnings = tuple(warnings)
         self._low, self._counted = low, now
         for line in self.warnings:

@@ -1,5 +1,6 @@
 """Tests the warning before a disk is full. Managers get the warning only when it has changed."""
 
+import asyncio
 import logging
 import tempfile
 from pathlib import Path
@@ -8,6 +9,7 @@ import pytest
 
 from common.disk import consumers, disk_room
 from common.disk.disk_room import Room
+from node.host import disk_watch
 from node.host.disk_watch import DiskWatch
 
 GB = 10**9
@@ -91,3 +93,23 @@ async def test_the_warning_follows_the_free_inodes(
         monkeypatch.setattr(disk_room, "read_room", lambda _, room=room: room)
         await watch.check()
         assert f"only {left} more files fit" in watch.warnings[0]
+
+
+async def test_the_warning_does_not_wait_until_many_files_are_measured(
+    tmp_path: Path, free: dict[str, int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    watch, meanwhile = DiskWatch(tmp_path), []
+
+    async def slowly(read, *words):
+        if read is consumers.measure:
+            await asyncio.sleep(disk_watch.COUNT_S)
+            meanwhile.append(watch.warnings)
+        return read(*words)
+
+    monkeypatch.setattr(disk_watch, "read_in_thread", slowly)
+    free["bytes"] = 9 * GB
+    await watch.check()
+    await watch.check()
+    short = f"the disk of {tmp_path} is nearly full: 9.0 GB are free"
+    assert meanwhile == [(short,), watch.warnings]
+    assert watch.warnings[0].startswith(f"{short}; ")
