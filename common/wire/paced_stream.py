@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 
-from common.asyncio_tasks import first_error
+from common.asyncio_tasks import first_error, race
 from common.wire.message_stream import Stream, StreamClosed
 
 WINDOW = 16  # number of messages that may be sent before the first confirmation
@@ -45,6 +45,25 @@ class PacedStream:
     async def close(self) -> None:
         await self._stream.close()
 
+    async def finish(self) -> None:
+        """Wait until all sent messages are confirmed, or the connection ends.
+
+        A close waits only a moment, and may drop what is still under way. Messages that arrive
+        meanwhile are discarded, because the other end may not read before it has sent them.
+        """
+
+        async def confirmed() -> None:
+            for _ in range(WINDOW):
+                await self._may_send.acquire()
+
+        async def discard() -> None:
+            with contextlib.suppress(StreamClosed):
+                while True:
+                    await self.receive()
+
+        async with race(confirmed(), discard()):
+            pass
+
     async def read_all(self) -> None:
         """Read until the connection ends, or the other end sends more than it may."""
         with contextlib.suppress(StreamClosed):
@@ -68,6 +87,7 @@ async def paced(stream: Stream) -> AsyncIterator[Stream]:
         async with asyncio.TaskGroup() as group:
             reader = group.create_task(made.read_all(), name="paced stream")
             yield made
+            await made.finish()
             reader.cancel()
     except BaseExceptionGroup as errors:
         raise first_error(errors) from None

@@ -39,3 +39,23 @@ async def test_a_waiting_sender_hears_of_the_end() -> None:
             await stream.send(b"x")
         ends = await asyncio.gather(stream.send(b"x"), far.close(), return_exceptions=True)
         assert isinstance(ends[0], StreamClosed)
+
+
+async def test_a_sender_ends_only_when_all_has_arrived() -> None:
+    """A close may drop what is under way. The other end may read only after it has sent all."""
+    wire = Wire()
+    near, far = wire.ends
+
+    async def send() -> None:
+        async with paced(near) as stream:
+            await stream.send(b"last")
+        wire.cut()
+
+    wire.silence(True)
+    async with asyncio.TaskGroup() as group, paced(far) as stream:
+        group.create_task(send())
+        await asyncio.sleep(60)
+        wire.silence(False)
+        for _ in range(3 * WINDOW):
+            await stream.send(b"unwanted")
+        assert await stream.receive() == b"last"
