@@ -18,6 +18,13 @@ LONGEST = 1000  # characters of an expression
 _STEPS = 50_000
 _SPECIAL = frozenset(".^$*+?{}[]\\|()")
 _SINGLE = ("LITERAL", "NOT_LITERAL", "IN", "ANY", "AT")
+_ESCAPE_OR_SET = re.compile(r"\\.|\[\^?\]?(?:\\.|\[:\w+:\]|[^\]])*+\]")
+_CLASSES = {
+    "alnum": "0-9A-Za-z", "alpha": "A-Za-z", "ascii": r"\x00-\x7f", "blank": r" \t-\t",
+    "cntrl": r"\x7f\x00-\x1f", "digit": "0-9", "graph": "!-~", "lower": "a-z", "print": " -~",
+    "punct": r"!-/:-@\[-`{-~", "space": r" \t-\r", "upper": "A-Z", "word": "_0-9A-Za-z",
+    "xdigit": "0-9A-Fa-f",
+}  # fmt: skip
 
 
 class _Search:
@@ -54,10 +61,17 @@ def matching(pattern: str, texts: Iterable[str], steps: int) -> set[str]:
 @functools.lru_cache(maxsize=64)
 def _compiled(pattern: str) -> _Part:
     try:
-        parsed = _parser.parse(pattern)
+        parsed = _parser.parse(_ESCAPE_OR_SET.sub(_from_go, pattern))
     except (OverflowError, ValueError) as error:  # a huge count, or flags that exclude each other
         raise re.error(str(error)) from None
     return _sequence(parsed, parsed.state.flags)
+
+
+def _from_go(found: re.Match[str]) -> str:
+    """Return an escape or a set, such as [[:digit:]], in the syntax of `re`."""
+    if found[0] == r"\z":
+        return r"\Z"
+    return re.sub(r"(?!^)\[:(\w+):\]", lambda name: _CLASSES.get(name[1], name[0]), found[0])
 
 
 def _sequence(parsed: Any, flags: int) -> _Part:

@@ -50,3 +50,21 @@ def test_too_much_work_is_refused_and_a_wrong_expression_is_plain_text() -> None
     with pytest.raises(Invalid, match="too complex"):
         name_matches("(((a?){50}){50}){50}", "a" * 100)
     assert name_matches("a(", "a(b")
+
+
+@pytest.mark.parametrize(
+    ("pattern", "matches", "other"),
+    [
+        ("^web[[:digit:]]+$", "web12", "webd]"),
+        ("^[^[:upper:]_]+$", "web", "Web"),
+        ("^[[:alnum:]-]+$", "a-1", "a.1"),
+        (r"web\z", "web", "web1"),
+        (r"a\\z", r"a\z", "a"),
+        ("[:digit:]", "d", "1"),
+    ],
+)
+def test_the_named_classes_and_the_end_of_text_are_those_of_go(
+    pattern: str, matches: str, other: str
+) -> None:
+    assert name_matches(pattern, matches)
+    assert not name_matches(pattern, other)
