@@ -4,6 +4,8 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
+from common.printable import printable
+
 SHOWN_MAX = 60  # maximum length of a value in characters
 _DIGEST = re.compile(r"(@sha256:[0-9a-f]{12})[0-9a-f]{52}\Z")
 
@@ -35,14 +37,17 @@ def described(old: Any, new: Any) -> Iterator[str]:
                 line.partition("=")[0] for line in sorted({*(before or ())} ^ {*(after or ())})
             )
             yield f"Env: {', '.join(variables) or 'order of variables'}"
-        elif name != "Data" and _is_short(before) and _is_short(after):
+        elif name != "Data" and _may_show(before) and _may_show(after):
             yield f"{name}: {_shown(before)} → {_shown(after)}"
         else:
             yield name
 
 
-def _is_short(value: Any) -> bool:
-    return not isinstance(value, dict | list | tuple) and len(_shown(value)) <= SHOWN_MAX
+def _may_show(value: Any) -> bool:
+    if isinstance(value, dict | list | tuple):
+        return False
+    text = _shown(value)
+    return len(text) <= SHOWN_MAX and printable(text) == text  # a URL may have a password
 
 
 def _shown(value: Any) -> str:

@@ -18,6 +18,7 @@ from common.spec_diff import described
         ({"Args": ["a"]}, {"Args": ["b"]}, ["Args"]),
         ({"Args": ("a",)}, {"Args": ()}, ["Args"]),
         ({"Hostname": "a" * 61}, {"Hostname": "a"}, ["Hostname"]),
+        ({"loki-url": "https://me:old@logs"}, {"loki-url": "https://me:new@logs"}, ["loki-url"]),
         ({"A": 1}, {"A": 1}, []),
     ],
 )
