@@ -11,10 +11,10 @@ from collections.abc import Iterable, Mapping
 from msgspec.structs import replace
 
 from common.model import extension_labels as labels
-from common.model.mounts import Mount, VolumeOptions
+from common.model.mounts import DriverConfig, Mount, VolumeOptions
 from common.model.node import Node, NodeDescription
 from common.model.service import GlobalJob, ReplicatedJob, Service, ServiceMode, ServiceSpec
-from common.model.task import ContainerSpec, Placement, Platform, RestartPolicy
+from common.model.task import ContainerSpec, Placement, Platform, RestartPolicy, TaskSpec
 from manager.specs import defaults, local_volumes
 from manager.specs.backup_names import backup_name, restore_name
 from manager.specs.local_volumes import Scope
@@ -63,15 +63,36 @@ def _slots(service: Service, job: Service | None) -> Iterable[int]:
     return sorted({*slots, *filter(None, earlier)})
 
 
+def driver_of(service: Service, volume: str, node: Node = _ANY_NODE) -> DriverConfig | None:
+    """Return the driver and options that `service` gives `volume`, or None for a plain volume."""
+    slot = local_volumes.slot_with(service, volume, node) or 0
+    for mount in local_volumes.volume_mounts(service.spec.task_template):
+        alone = TaskSpec(container_spec=ContainerSpec(mounts=(mount,)))
+        [found] = local_volumes.volumes_of(service, slot, alone, node)
+        if found.name == volume and not found.is_plain and mount.volume_options is not None:
+            return mount.volume_options.driver_config
+    return None
+
+
+def _for_reading(service: Service, volume: str) -> Mount:
+    """Return the mount of a backup job, which creates the volume if no task has done so yet.
+
+    Without its options, the service would then write to the node's disk instead of a file server.
+    """
+    mount = Mount(type="volume", source=volume, target=f"{VOLUMES}/{volume}", read_only=True)
+    driver = driver_of(service, volume)
+    # A node would fill templates with the values of the job.
+    if driver is None or any("{{" in value for value in driver.options.values()):
+        return mount
+    return replace(mount, volume_options=VolumeOptions(driver_config=driver, no_copy=True))
+
+
 def backup_job(
     of: Service, template: ServiceSpec, nodes: Iterable[str], present: Service | None = None
 ) -> ServiceSpec:
     """Return the spec of a job that runs on each of `nodes` when a backup of a service is due."""
     service = of.spec
-    mounts = [
-        Mount(type="volume", source=name, target=f"{VOLUMES}/{name}", read_only=True)
-        for name in volumes_of(of, present)
-    ]
+    mounts = [_for_reading(of, name) for name in volumes_of(of, present)]
     taken = {
         labels.SCHEDULE: service.labels[labels.BACKUP],
         **{

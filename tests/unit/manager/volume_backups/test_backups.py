@@ -14,7 +14,7 @@ from common.errors import Conflict, Invalid
 from common.ids import Ids
 from common.model.cluster import Cluster
 from common.model.extension_labels import DEPENDS_ON, NEAR, STACK
-from common.model.mounts import Mount
+from common.model.mounts import DriverConfig, Mount, VolumeOptions
 from common.model.node import Node
 from common.model.service import (
     GlobalJob,
@@ -338,3 +338,15 @@ async def test_a_backup_job_that_cannot_follow_its_service_is_a_problem(
     monkeypatch.setattr("manager.volume_backups.backup_jobs.put_changed", refuse)
     await world.update(db, labels=HOURLY | {"shoal.backup": "@daily"})
     assert (await why(world)).startswith("has an outdated backup job")
+
+
+async def test_a_backup_job_that_comes_first_creates_a_volume_with_its_options(
+    world: World,
+) -> None:
+    nfs = DriverConfig(options={"type": "nfs", "device": ":/wal"})
+    options = VolumeOptions(driver_config=nfs, subpath="db")
+    mounts = (Mount(source="wal", target="/wal", volume_options=options),)
+    await world.services.create(backup_template())
+    await world.create("db", labels=HOURLY, container_spec=ContainerSpec(image="a", mounts=mounts))
+    mount = (await wait_for_job(world)).spec.task_template.container_spec.mounts[-1]
+    assert mount.volume_options == VolumeOptions(driver_config=nfs, no_copy=True)
