@@ -27,17 +27,18 @@ from manager.api.nodes import find_node
 from manager.api.services import find_service, put_new
 from manager.local_volumes import move_plan
 from manager.local_volumes.changes import Restore, restored_name
-from manager.local_volumes.move_checks import stack_notes
+from manager.local_volumes.move_checks import stack_notes, staying_notes
 from manager.local_volumes.prepared import Prepared, Progress
 from manager.local_volumes.volume_moves import VolumeMoves
 from manager.specs import local_volumes
 from manager.specs.backup_names import backup_name, restore_name
 from manager.specs.backup_template import template_of
+from manager.specs.local_volumes import NamedVolume, Scope
 from manager.specs.node_release import LOCAL_VOLUMES, VOLUME_HOMES, check_managers, check_release
 from manager.store.store import Store, Tx, View
 from manager.volume_backups import empty_restores
 from manager.volume_backups.backup_jobs import job_of
-from manager.volume_backups.backup_spec import VOLUMES, restore_job, volumes_of
+from manager.volume_backups.backup_spec import VOLUMES, driver_of, restore_job, volumes_of
 from manager.volume_rules import homes, records
 from manager.volume_rules.nodes import name_of, obstacle
 
@@ -134,8 +135,21 @@ class Restores:
                 f"--allow-empty {unknown}: service {name} has no such volume, only "
                 f"{', '.join(volumes)}"
             )
-        fill = partial(self._fill, wish, service, template)
-        return await self.plan(service, volumes, old, node, fill, wish.command)
+        # The new volume is a directory of the node, which must not take the place of a file server.
+        mounted = [one for one in volumes if _is_mounted(view, service, one, old)]
+        notes = [
+            f"volume {one} is not restored, because it has options or a driver; restore its files "
+            "with the backup program itself"
+            for one in mounted
+        ]
+        if not (plain := [one for one in volumes if one not in mounted]):
+            raise Conflict(notes[0])
+        if old.id != node.id:
+            staying = (NamedVolume(one, Scope.SERVICE, is_plain=False) for one in mounted)
+            notes += staying_notes(view, staying, [service], old, node)
+        fill = partial(self._fill, wish, service, template, mounted)
+        prepared = await self.plan(service, plain, old, node, fill, wish.command)
+        return replace(prepared, notes=(*prepared.notes, *notes))
 
     async def plan(
         self,
@@ -184,7 +198,12 @@ class Restores:
         )
 
     async def _fill(
-        self, wish: Wish, service: Service, template: Service, restore: Restore
+        self,
+        wish: Wish,
+        service: Service,
+        template: Service,
+        left_out: Sequence[str],
+        restore: Restore,
     ) -> AsyncGenerator[Progress, None]:
         """Run the job that fills the new volumes.
 
@@ -193,7 +212,9 @@ class Restores:
         """
         name = restore_name(service.spec.name)
         volumes = {swap.name: swap.new_name for swap in restore.swaps}
-        spec = restore_job(service.spec, template.spec, restore.destination, volumes, wish.version)
+        # The command expects all volumes of the backup. Anonymous ones go with its task.
+        mounts = volumes | dict.fromkeys(left_out, "")
+        spec = restore_job(service.spec, template.spec, restore.destination, mounts, wish.version)
         await self._remove_job(service)
         yield Progress(step=f"restoring {', '.join(volumes)}; job {name} has the log")
         id = self._ids.new()
@@ -297,6 +318,13 @@ def nodes_for(
     if old_id not in ("", new.id):
         check_managers(view, VOLUME_HOMES, "restores on another node")
     return move_plan.source_of(view, old_id or new.id), new
+
+
+def _is_mounted(view: View, service: Service, volume: str, node: Node) -> bool:
+    """Whether `volume` has options or a driver on `node`, or would get them from `service`."""
+    if records.get(view, volume).on(node.id) is None:
+        return driver_of(service, volume, node) is not None
+    return records.is_mounted(view, volume, node.id)
 
 
 def _check_nothing_stays(

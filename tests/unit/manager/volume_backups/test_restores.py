@@ -11,10 +11,11 @@ from msgspec.structs import replace
 
 from common.errors import Conflict, Invalid
 from common.ids import Ids
-from common.model.mounts import Mount
+from common.model.mounts import DriverConfig, Mount, VolumeOptions
 from common.model.node import NodeState
 from common.model.service import Service, VolumeMove, VolumeSwap
 from common.model.task import ContainerSpec, RestartPolicy, Task, TaskState
+from common.model.volume import CopyState, VolumeCopy, VolumeRecord
 from common.protocol.dispatcher import LogLine
 from common.protocol.local_volumes import SWAP
 from manager.diagnosis.problems import all_problems
@@ -325,3 +326,28 @@ async def test_a_backup_that_is_due_during_a_restore_does_not_skip_its_command(
     commands.cancel()
     with contextlib.suppress(asyncio.CancelledError):
         await commands
+
+
+@pytest.mark.parametrize("how", ["in the spec", "on the node"])
+async def test_a_restore_does_not_make_a_file_servers_volume_local(cluster: Restoring, how) -> None:
+    service, wal = await cluster.service(), Mount(source="wal", target="/wal")
+    if how == "in the spec":
+        nfs = DriverConfig(options={"type": "nfs", "device": ":/wal"})
+        wal = replace(wal, volume_options=VolumeOptions(driver_config=nfs))
+    else:
+        copy = VolumeCopy(node_id="n1", state=CopyState.MOUNTED)
+        await cluster.world.put(VolumeRecord(id="wal", copies=(copy,)))
+    cluster.moving.volumes.add("n1", "wal")
+
+    async def mount(*mounts: Mount) -> None:
+        container = ContainerSpec(image="db:1", mounts=mounts)
+        await cluster.world.update(service, task={"container_spec": container})
+        await asyncio.sleep(60)
+
+    await mount(Mount(source="data", target="/data"), wal)
+    said = await cluster.restore()
+    assert cluster.files() == {"data": 7, "data.before-restore": 1000, "wal": 1000}
+    assert "volume wal is not restored" in "".join(said)
+    await mount(wal)
+    with pytest.raises(Conflict, match="volume wal is not restored"):
+        await cluster.restore()
