@@ -199,6 +199,8 @@ def _lacks_files(view: View, service: Service, volumes: tuple[str, ...]) -> bool
         own = [copy for copy in record.copies if users.name_of(service) in copy.users]
         own = own or record.having(CopyState.USED)
         is_given_up = bool(record.key) and not record.home
+        if is_given_up and (nodes := _nodes(view, service)):  # a file server gives it no new home
+            is_given_up = not all(records.is_mounted(view, record.id, id) for id in nodes)
         if record.is_outdated or is_given_up or any(copy.is_lost for copy in own):
             return True
     return False

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from common.model.node import NodeState
 from common.model.service import Service
 from common.model.task import RestartPolicy, TaskState
+from common.model.volume import CopyState, VolumeCopy, VolumeRecord
 from tests.support import build
 from tests.unit.manager.orchestrator.conftest import World
 from tests.unit.manager.volume_backups.test_backups import (
@@ -71,3 +72,13 @@ async def test_a_move_of_a_service_does_not_repeat_a_failed_backup(world: World)
     await move(world, service)
     await asyncio.sleep(600)
     assert len(task_states(world, made)) == 2
+
+
+async def test_backups_go_on_after_a_forgotten_volume_has_moved_to_a_file_server(
+    world: World,
+) -> None:
+    await world.services.create(backup_template())
+    copies = tuple(VolumeCopy(node_id=f"n{n}", state=CopyState.MOUNTED) for n in (1, 2, 3))
+    await world.put(VolumeRecord(id="data", copies=copies, key="forgotten", generation=2))
+    await world.create("db", **database_settings())
+    await wait_for_job(world)
