@@ -44,6 +44,7 @@ def lasting(view: View, service: Service) -> Iterator[Finding]:
         yield from _of_files(view, service, record)
         yield from _of_spec(view, service, record)
         yield from _of_writers(view, service, record)
+    yield from () if users.is_visitor(service.spec) else _of_options(view, service)
     # While an update waits, tasks go on with volumes that the spec no longer has.
     known = set(local_volumes.names_of(service))
     for task in view.find(Task, service_id=service.id) if service.previous_spec else ():
@@ -347,6 +348,24 @@ def _of_spec(view: View, service: Service, record: VolumeRecord) -> Iterator[Fin
             + "run a database with one replica",
             severity="warning",
         )
+
+
+def _of_options(view: View, service: Service) -> Iterator[Finding]:
+    """Yield a finding if a node ignores the options of a volume, because it has a plain one."""
+    spec = service.spec.task_template
+    for volume in local_volumes.volumes_of(service, local_volumes.slots_of(service)[0]):
+        copies = [] if volume.is_plain else records.existing(records.get(view, volume.name))
+        known = (copy for copy in copies if view.get(Node, copy.node_id) is not None)
+        if plain := [copy for copy in known if nodes.fits(view, copy.node_id, spec)][:SHOWN_MAX]:
+            yield Finding(
+                f"has options or a driver for volume {volume.name}, but it exists without them on "
+                + names_of(plain),
+                "give the volume a new name, and copy the files that you need"
+                + OR
+                + "remove the options",
+                ("options count only for a new volume, and tasks do not stay with these files",),
+                "warning",
+            )
 
 
 def _of_writers(view: View, service: Service, record: VolumeRecord) -> Iterator[Finding]:

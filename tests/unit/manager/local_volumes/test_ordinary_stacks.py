@@ -6,7 +6,7 @@ import pytest
 
 from common.ids import Ids
 from common.model.extension_labels import VOLUMES
-from common.model.mounts import Mount
+from common.model.mounts import DriverConfig, Mount, VolumeOptions
 from common.model.node import Availability, NodeState
 from common.model.service import Service, UpdateConfig
 from common.model.task import ContainerSpec, Placement
@@ -232,3 +232,16 @@ async def test_start_first_takes_a_replica_from_its_files_only_if_allowed(disks:
         await disks.update(db, update_config=UpdateConfig(order="stop-first"))
         assert disks.where(db) == places
     assert disks.world.images(db) == ["db:next"] * 2
+
+
+async def test_options_for_a_volume_that_exists_without_them_are_reported(disks: Disks) -> None:
+    db = await disks.create()
+    [home] = disks.where(db)
+    nfs = VolumeOptions(driver_config=DriverConfig(options={"type": "nfs", "device": ":/data"}))
+    mount = Mount(source="data", target="/0", read_only=True, volume_options=nfs)
+    await disks.update(db, task={"container_spec": ContainerSpec(image="db:1", mounts=(mount,))})
+    for said in (warnings(disks, db), disks.why(db)):
+        assert f"volume data, but it exists without them on {home}" in said
+    await disks.delete(home)
+    await disks.mount(home)
+    assert disks.why(db) == ""
