@@ -274,9 +274,11 @@ def _is_prepared(context: ServiceContext, task_plan: TaskPlan, task: Task) -> bo
         return TaskState.READY <= task.status.state <= TaskState.RUNNING
     # Stopping the old task does not make the home of its volumes take the new one, and gives no
     # node a plugin or a right.
-    if task.waits_for or task.status.err.startswith(WAITS) or lack_something(task.status.err):
+    if task.waits_for or task.status.err.startswith(WAITS):
         return False
-    if task.status.err.endswith(CROWDED_OUT):
+    if lack_something(task.status.err, context.service.spec) or task.status.err.endswith(
+        CROWDED_OUT
+    ):
         return False
     if task.status.err or (soon := deadline(context.now, task.created_at, REASON_AFTER)) is None:
         return True

@@ -2,6 +2,9 @@
 
 import re
 
+from common.model.service import ServiceSpec
+from manager.specs import extensions
+
 TOO_SMALL = "too little even without other tasks"
 CROWDED_OUT = "; stopping the old task would not make enough room"
 _LACKS = re.compile(
@@ -11,13 +14,20 @@ _LACKS = re.compile(
     r"|\d+ nodes? not available|scheduling constraints not satisfied on"
     rf"|insufficient resources on .*{TOO_SMALL}"
 )
+_NOT_NEAR = re.compile(r"not near service (\S+)")
 
 
-def lack_something(error: str) -> bool:
+def lack_something(error: str, spec: ServiceSpec | None = None) -> bool:
     """Whether the scheduler's `error` says that each node lacks something for the spec.
 
-    It does not help to stop another task then.
+    It does not help to stop another task then. With `spec`, another service to be near counts, too.
     """
     # After the parentheses, there may be notes about local volumes.
     reasons = error.removeprefix("no suitable node (").rpartition(")")[0].split("; ")
-    return all(map(_LACKS.match, reasons))
+    return all(_LACKS.match(one) or (spec and _lacks_neighbour(one, spec)) for one in reasons)
+
+
+def _lacks_neighbour(reason: str, spec: ServiceSpec) -> bool:
+    """A service that stays near itself may go elsewhere once its old task has stopped."""
+    found = _NOT_NEAR.match(reason)
+    return found is not None and spec.name.lower() not in extensions.candidates(spec, found[1])

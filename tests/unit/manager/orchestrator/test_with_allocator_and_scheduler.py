@@ -254,3 +254,16 @@ async def test_stop_first_keeps_the_old_task_while_others_leave_no_room_for_the_
     assert full_world.images(web) == ["web:1"]
     await full_world.services.remove(other.id)
     await full_world.all_running(web, 1, "web:2")
+
+
+@pytest.mark.parametrize(("near", "image"), [("db", "web:1"), ("web", "web:2")])
+async def test_stop_first_keeps_the_old_task_if_no_node_is_near_another_service(
+    full_world: World, near: str, image: str
+) -> None:
+    await full_world.all_running(await full_world.create("db", constraints=["node.id==n1"]), 1)
+    web = await full_world.create("web", labels={"shoal.near": near}, constraints=["node.id==n1"])
+    await full_world.all_running(web, 1)
+    task = {"placement": Placement(constraints=("node.id==n2",))}
+    await full_world.update(web, image="web:2", task=task)
+    await full_world.state(web, "paused" if near == "db" else "completed")
+    assert full_world.images(web) == [image]
