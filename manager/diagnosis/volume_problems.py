@@ -268,6 +268,9 @@ def without_backup_job(view: View, service: Service) -> Finding | None:
     if template is None:
         remedy = "create it, or name another one: " + update(service, "--backup-by", "JOB")
         return Finding(text, remedy, (f"the job {backup.by} does not exist",))
+    if not any(local_volumes.volume_mounts(service.spec.task_template)):
+        remedy = f"keep its files in a named volume, or remove its label {extension_labels.BACKUP}"
+        return Finding("gets no backups", remedy, ("a backup job gets only named volumes",))
     if not is_behind(view, service, template, job):
         return None
     if job is None and any(not one.pending_delete for one in view.find(Service, name=name.lower())):

@@ -350,3 +350,11 @@ async def test_a_backup_job_that_comes_first_creates_a_volume_with_its_options(
     await world.create("db", labels=HOURLY, container_spec=ContainerSpec(image="a", mounts=mounts))
     mount = (await wait_for_job(world)).spec.task_template.container_spec.mounts[-1]
     assert mount.volume_options == VolumeOptions(driver_config=nfs, no_copy=True)
+
+
+async def test_backups_of_a_service_without_a_named_volume_are_a_problem(world: World) -> None:
+    await world.services.create(backup_template())
+    mounts = (Mount(type="bind", source="/srv/db", target="/var/lib/db"),)
+    await world.create("db", labels=HOURLY, container_spec=ContainerSpec(image="a", mounts=mounts))
+    await asyncio.sleep(60)
+    assert [one.text for one in all_problems(world.store.view(), [], [])] == ["gets no backups"]
