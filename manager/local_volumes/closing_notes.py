@@ -15,15 +15,18 @@ from manager.store.view import View
 from manager.volume_rules.nodes import name_of
 
 
-def about_copies(view: View, node: Node, first: str, copies: Mapping[str, str]) -> list[str]:
+def about_copies(
+    view: View, node: Node, first: str, copies: Mapping[str, str], untouched: Iterable[str] = ()
+) -> list[str]:
     """Return the notes about the `copies` that `node` keeps, by their volumes.
 
-    `first` is the volume by which `set-home` finds all of them.
+    `first` is the volume by which `set-home` finds all of them. The volumes `untouched` are named
+    as their own copies, so that it does not take them back to the files of another change.
     """
     if not copies or view.get(Node, node.id) is None:
         return []
     renamed = (copy for volume, copy in copies.items() if copy != volume)
-    flags = (word for copy in renamed for word in ("--copy", copy))
+    flags = (word for copy in (*renamed, *untouched) for word in ("--copy", copy))
     undo = shlex.join(("shoal", "volume", "set-home", *flags, first, _typed(view, node)))
     return [
         f"to undo this, and go on with the files from before: {undo}",

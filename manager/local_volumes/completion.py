@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import datetime as dt
 import logging
+from collections.abc import Container
 from typing import Protocol
 
 from msgspec.structs import replace
@@ -20,7 +21,8 @@ from manager.local_volumes.changes import PLACING, SETTING_ASIDE, Change, Move, 
 from manager.local_volumes.closing_notes import about_copies, removal
 from manager.local_volumes.node_disks import NodeDisks
 from manager.local_volumes.prepared import Prepared
-from manager.store.store import Store, Tx
+from manager.store.store import Store, Tx, View
+from manager.volume_rules import records
 from manager.volume_rules.nodes import name_of
 
 log = logging.getLogger(__name__)
@@ -148,7 +150,7 @@ class _OfSwap:
         swaps = self._swap.swaps
         kept = {s.name: s.old_name for s in swaps if await self._disks.look(new.id, s.old_name)}
         if old.id == new.id:
-            return about_copies(view, new, names[0], kept)
+            return about_copies(view, new, names[0], kept, _untouched(view, new, names[0], kept))
         notes = [f"{name_of(new)} is the home of {', '.join(names)} now"]
         if kept:
             notes += [
@@ -210,3 +212,14 @@ class _OfRestore(_OfSwap):
             for one in self._swap.swaps:
                 if await self._disks.look(self._swap.destination, one.new_name) is not None:
                     await self._disks.ask(self._swap.destination, REMOVE, one.new_name)
+
+
+def _untouched(view: View, node: Node, first: str, swapped: Container[str]) -> list[str]:
+    """Return the volumes beside `first` whose copies on `node` are all from other changes."""
+    return [
+        other.name
+        for other in move_plan.load_of(view, first, node).volumes
+        if move_plan.can_go(other) and other.name not in swapped
+        if any(c.node_id == node.id for c in records.existing(records.get(view, other.name)))
+        if any(copy.on(node.id) for copy in records.set_aside(view, other.name))
+    ]

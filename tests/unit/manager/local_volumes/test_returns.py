@@ -251,3 +251,19 @@ async def test_a_restore_says_how_to_start_a_service_without_restarts_left(disks
     assert (await disks.restore())[-1].endswith("shoal service update --force db")
     await disks.update(db, task={"force_update": 1})
     assert disks.where(db)
+
+
+async def test_the_undo_of_one_volume_leaves_an_earlier_restore_of_another(
+    disks: Disks, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await with_backups(disks, "data", "media", constraints=["node.hostname==n1"])
+    plan = disks.restores.plan
+
+    async def restore(volume: str) -> list[str]:
+        """Like `backup restore VOLUME`."""
+        monkeypatch.setattr(disks.restores, "plan", lambda db, _, *rest: plan(db, [volume], *rest))
+        return await disks.restore()
+
+    await restore("media")
+    await undo(disks, await restore("data"))
+    assert {*disks.on["n1"]} == {"data", "data.before-undo", "media", "media.before-restore"}
