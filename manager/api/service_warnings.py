@@ -35,10 +35,12 @@ def warnings(view: View, service: Service) -> list[str]:
 
 
 def _start_first_warnings(view: View, service: Service) -> list[str]:
+    shared = sharing.shared_at_update(view, service)
+    order, change = ("update", "an update") if shared else ("rollback", "a rollback")
     return [
-        f"update order start-first: during an update of {service.spec.name}, the old and the new "
+        f"{order} order start-first: during {change} of {service.spec.name}, the old and the new "
         f"task both write to volume {volume}; for a database, choose stop-first"
-        for volume in sharing.shared_at_update(view, service)[:1]
+        for volume in (shared or sharing.shared_at_update(view, service, rollback=True))[:1]
         if not _has_closed_gap(view, service)
     ]
 

@@ -139,17 +139,25 @@ def stays(view: View, service: Service) -> bool:
     return bool(with_homes(view, service, last)) and policy(view, service) == HOME
 
 
-def shared_at_update(view: View, service: Service) -> list[str]:
-    """Return the volumes to which an old and a new task both write during an update."""
+def shared_at_update(view: View, service: Service, *, rollback: bool = False) -> list[str]:
+    """Return the volumes and directories to which an old and a new task both write.
+
+    Those without a home are often meant for several writers, so they count only with a database.
+    """
     spec = service.spec
-    if spec.mode.is_job or not defaults.update_rules(spec.update_config).start_first:
+    config = spec.rollback_config if rollback else spec.update_config
+    if spec.mode.is_job or not defaults.update_rules(config).start_first:
         return []
+    volumes = local_volumes.volumes_of(service, 1)
+    names = [v.name for v in volumes if v.scope is not Scope.TASK] + local_volumes.paths_of(service)
+    bound = set(with_homes(view, service, 1))
     if local_volumes.most_tasks(service) > 1 and label_of(service) != HOME:
-        names = [v.name for v in local_volumes.volumes_of(service, 1) if v.scope is Scope.SLOT]
-    else:
-        names = [volume.name for volume in local_volumes.volumes_of(service, 1)]
-    bound = with_homes(view, service, 1)
-    return [name for name in names if name in bound and users.written(service, name)]
+        bound &= {volume.name for volume in volumes if volume.scope is Scope.SLOT}
+    return [
+        name
+        for name in names
+        if (name in bound and users.written(service, name)) or users.has_database_in(service, name)
+    ]
 
 
 def note_stack(tx: Tx, specs: Iterable[ServiceSpec]) -> None:

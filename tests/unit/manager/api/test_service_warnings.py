@@ -83,3 +83,30 @@ async def test_who_follows_that_advice_is_warned_of_shared_files_only_once(world
     first = web(labels=ROUTED, update=UpdateConfig(order="start-first"))
     assert "both write" in await said(world, replace(first, previous_spec=web(labels=ROUTED).spec))
     assert not await said(world, replace(first, previous_spec=first.spec))
+
+
+PGDATA = replace(MEDIA, target="/var/lib/postgresql/data")
+
+
+@pytest.mark.parametrize(
+    ("settings", "is_shared"),
+    [
+        ({"mount": Mount(type="bind", source="/srv/db", target="/db")}, True),
+        ({"mount": Mount(type="bind", source="/srv/db", target="/db", read_only=True)}, False),
+        ({"image": "postgres", "mount": PGDATA, "global_": True}, True),
+        ({"image": "postgres", "mount": replace(PGDATA, volume_options=ON_A_SERVER)}, True),
+        ({"image": "postgres", "mount": replace(PGDATA, source="db-{{.Task.ID}}")}, False),
+        ({"mount": replace(MEDIA, volume_options=ON_A_SERVER)}, False),
+    ],
+)
+async def test_start_first_is_named_wherever_a_database_may_have_its_files(
+    world: World, settings: dict[str, Any], is_shared: bool
+) -> None:
+    service = web(update=UpdateConfig(order="start-first"), **settings)
+    assert ("both write" in await said(world, service)) is is_shared
+
+
+async def test_start_first_is_named_if_only_rollbacks_have_it(world: World) -> None:
+    db = web("postgres", PGDATA)
+    db = replace(db, spec=replace(db.spec, rollback_config=UpdateConfig(order="start-first")))
+    assert "rollback order start-first" in await said(world, db)
