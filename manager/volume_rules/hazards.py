@@ -45,6 +45,7 @@ def lasting(view: View, service: Service) -> Iterator[Finding]:
         yield from _of_spec(view, service, record)
         yield from _of_writers(view, service, record)
     yield from () if users.is_visitor(service.spec) else _of_options(view, service)
+    yield from _of_mounted_databases(view, service)
     # While an update waits, tasks go on with volumes that the spec no longer has.
     known = set(local_volumes.names_of(service))
     for task in view.find(Task, service_id=service.id) if service.previous_spec else ():
@@ -384,18 +385,37 @@ def _of_writers(view: View, service: Service, record: VolumeRecord) -> Iterator[
             is_foreign = any(users.has_database_in(one, volume) for one in (service, other))
         is_risky = is_foreign or rivalry is not Rivalry.NONE
         if is_risky and _writes_beside(view, service, record, other):
-            yield Finding(
-                f"writes to volume {volume}, and so does service {other.spec.name}"
-                + ", with the same program" * (rivalry is not Rivalry.NONE),
-                "if they can share the files: "
-                + label(service, SHARED)
-                + "; or, if one only reads them, add :ro"
-                + OR
-                + "remove one of them",
-                ("two servers on the same files destroy a database",),
-                "warning",
-            )
+            yield _two_writers(service, other, volume, is_same=rivalry is not Rivalry.NONE)
             return
+
+
+def _of_mounted_databases(view: View, service: Service) -> Iterator[Finding]:
+    """Yield a finding if two database servers have one volume with options or a driver.
+
+    It has no home at which the second would wait, and its files may be the same on all nodes.
+    """
+    for volume in local_volumes.volumes_of(service, 1) if users.is_active(service) else ():
+        name = volume.name
+        if volume.scope in (Scope.NODE, Scope.TASK) or not users.has_database_in(service, name):
+            continue
+        if not volume.is_plain or records.is_elsewhere(records.get(view, name)):
+            others = filter(users.is_active, users.services_of(view, name))
+            for twin in users.twins_of(name, service, others)[:1]:
+                yield _two_writers(service, twin, name, is_same=True)
+
+
+def _two_writers(service: Service, other: Service, volume: str, *, is_same: bool) -> Finding:
+    return Finding(
+        f"writes to volume {volume}, and so does service {other.spec.name}"
+        + ", with the same program" * is_same,
+        "if they can share the files: "
+        + label(service, SHARED)
+        + "; or, if one only reads them, add :ro"
+        + OR
+        + "remove one of them",
+        ("two servers on the same files destroy a database",),
+        "warning",
+    )
 
 
 def _writes_beside(view: View, service: Service, record: VolumeRecord, other: Service) -> bool:

@@ -110,3 +110,20 @@ async def test_start_first_is_named_if_only_rollbacks_have_it(world: World) -> N
     db = web("postgres", PGDATA)
     db = replace(db, spec=replace(db.spec, rollback_config=UpdateConfig(order="start-first")))
     assert "rollback order start-first" in await said(world, db)
+
+
+@pytest.mark.parametrize(
+    ("image", "labels", "is_risky"),
+    [
+        ("postgres", STACK, True),
+        ("postgres", STACK | {extension_labels.VOLUMES: "shared"}, False),
+        ("web", STACK, False),
+    ],
+)
+async def test_two_database_servers_on_a_volume_with_options_are_named(
+    world: World, image: str, labels: dict[str, str], is_risky: bool
+) -> None:
+    old = web(image, replace(PGDATA, volume_options=ON_A_SERVER), labels=labels)
+    new = replace(old, id="renamed", spec=replace(old.spec, name="renamed"))
+    await world.put(old, new)
+    assert (f"so does service {old.spec.name}" in await said(world, new)) is is_risky
