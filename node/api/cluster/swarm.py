@@ -6,6 +6,7 @@ from aiohttp import web
 
 from common.errors import Invalid, Unavailable
 from common.model.base import Model, to_builtins
+from common.model.caller import restricted_caller
 from common.model.cluster import Cluster, ClusterSpec
 from node.api.cluster.node_checks import check_log_driver
 from node.api.cluster.services import leading_manager
@@ -117,6 +118,8 @@ def cluster_json(cluster: Cluster, *, tokens: bool) -> dict[str, Any]:
     data: dict[str, Any] = to_builtins(cluster)
     for private in ("RootCA", "UnlockKey", "BackupKey", "RemovedNodes", "NodePool", "Ingress"):
         data.pop(private, None)
+    if restricted_caller():  # the options of a log driver may have a password
+        data["Spec"]["TaskDefaults"] = {}
     data |= {
         "TLSInfo": to_builtins(tls_info(cluster.root_ca.wanted.encode())),
         "RootRotationInProgress": cluster.root_ca.is_rotating,

@@ -5,13 +5,19 @@ import re
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from common.config import DaemonConfig
-from common.model.access import AccessRole
+from common.model.access import AccessRole, Caller
+from common.model.caller import acting_as
+from common.model.cluster import TaskDefaults
+from common.model.task import LogDriver
 from manager.specs.stacks import KINDS
 from node.api.access.roles import LEAST_ROLES
 from node.api.app import make_app
+from node.api.cluster import swarm
 from node.api.system import system
+from tests.support import build
 from tests.unit.node.api.access.conftest import PASSWORD, encoded, service
 
 OBJECTS = {
@@ -128,3 +134,16 @@ async def test_a_plan_is_judged_like_the_change(api):
     assert (await api.call("deploy", "POST", "/services/create?dryRun=true", spec))[0] == 403
     status, text = await api.call("deploy", "POST", "/services/create?dryRun=true", service())
     assert (status, json.loads(text)["Steps"][0]["Service"]) == (200, "shop_new")
+
+
+@pytest.mark.parametrize("role", AccessRole)
+def test_info_shows_the_default_log_options_only_to_admins(
+    role: AccessRole, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(swarm, "tls_info", lambda _: {})  # it needs a real CA
+    driver = LogDriver(name="loki", options={"loki-url": "https://me:password@logs.test"})
+    cluster = build.cluster()
+    spec = replace(cluster.spec, task_defaults=TaskDefaults(log_driver=driver))
+    with acting_as(Caller(name="ann", via="access", role=role, stacks=("*",))):
+        shown = swarm.cluster_json(replace(cluster, spec=spec), tokens=False)
+    assert ("me:password" in str(shown)) is (role is AccessRole.ADMIN)
