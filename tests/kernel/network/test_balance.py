@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from tests.kernel.network.conftest import MakeLab
-from tests.kernel.network.rig import NETWORK, Service, ask, resolve, run, sh
+from tests.kernel.network.rig import NETWORK, Service, ask, resolve, run, sh, spec
 from worker.network.model import SandboxSpec
 
 pytestmark = pytest.mark.root
@@ -57,3 +57,29 @@ async def test_sandboxes_without_a_virtual_ip_track_no_connections(make_lab: Mak
         assert "dport=53 src=127.0.0.11" in flow
         assert "sport=53" in flow
         assert "UNREPLIED" not in flow
+
+
+async def test_clients_behind_a_container_reach_virtual_ips(make_lab: MakeLab) -> None:
+    """The container is a VPN server, or runs containers of its own."""
+    lab = await make_lab(1)
+    await lab.join()
+    (node,), web = lab.nodes, Service(lab, "web", "10.0.1.2")
+    await lab.put(NETWORK, web.entry)
+    task = await web.add(node, "10.0.1.10")
+    wanted = spec("vpn", "10.0.1.20", sysctls={"net.ipv4.ip_forward": "1"})
+    vpn, client = await node.networks.open_sandbox(wanted), f"{lab.prefix}-client"
+    for line in (
+        f"ip link add tun0 up type veth peer tun0 netns {client}",
+        "ip address add 10.8.0.1/24 dev tun0",
+        "nft add table ip own; add chain ip own out { type nat hook postrouting priority 100; }",
+        "nft add rule ip own out oifname eth0 masquerade",
+        f"ip -n {client} link set tun0 up",
+        f"ip -n {client} address add 10.8.0.2/24 dev tun0",
+        f"ip -n {client} route add 10.0.1.0/24 via 10.8.0.1",
+    ):
+        sh("nsenter", f"--net={vpn.netns}", *line.split())
+    for address in ("10.0.1.10", "10.0.1.2"):
+        assert await ask(client, address, 80) == {"web.10": 1}
+    await web.drop(task)
+    for address in ("10.0.1.10", "10.0.1.2"):
+        assert await ask(client, address, 80) == {"!ConnectionRefusedError": 1}

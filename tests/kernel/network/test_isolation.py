@@ -7,7 +7,7 @@ import pytest
 
 from common.protocol.endpoint_table import PublishedPort
 from tests.kernel.network.conftest import MakeLab
-from tests.kernel.network.rig import NETWORK, Service, ask, sh, spec
+from tests.kernel.network.rig import NETWORK, OTHER, Service, ask, sh, spec
 from tests.support.packets import PORT, Place, Probes, frame, vxlan
 from worker.network.model import Attachment, SandboxSpec
 from worker.network.netlink import nft
@@ -115,3 +115,19 @@ async def test_other_programs_can_share_the_port_of_the_overlays(make_lab: MakeL
         assert probes.arrived == {4098}
     for place in (machine, task):
         assert "drop" in sh("nsenter", f"--net={place.netns}", "nft", "list", "ruleset")
+
+
+async def test_a_container_is_no_way_to_the_virtual_ips_of_its_other_network(
+    make_lab: MakeLab,
+) -> None:
+    lab = await make_lab(1)
+    await lab.join()
+    (node,), web = lab.nodes, Service(lab, "web", "10.0.1.2")
+    await lab.put(NETWORK, OTHER, web.entry)
+    task = Place("task", (await web.add(node, "10.0.1.10")).sandbox.netns)
+    two = spec("both", "10.0.1.20").attachments + spec("both", "10.0.2.20", OTHER).attachments
+    both = await node.networks.open_sandbox(SandboxSpec(id="both", attachments=two))
+    far = await node.networks.open_sandbox(spec("far", "10.0.2.21", OTHER))
+    sh("nsenter", f"--net={both.netns}", "sysctl", "-qw", "net.ipv4.ip_forward=1")
+    sh("nsenter", f"--net={far.netns}", "ip", "route", "add", "10.0.1.2", "via", "10.0.2.20")
+    assert not heard(Place("far", far.netns), task, "10.0.1.2", Place("both", both.netns))

@@ -22,7 +22,7 @@ CALLED = "called"  # set of the addresses on overlays to which the sandbox has o
 BALANCED = "balanced"  # set of the tasks to which nftables has sent its UDP packets for a VIP
 
 _DNS_PORT = 53
-_ACCEPT = expr.verdict(nft.ACCEPT)
+_AFTER_OWN = nft.DSTNAT + 1  # the container's own rules for what it forwards come first
 
 
 def redirects(udp_port: int, tcp_port: int) -> list[Message]:
@@ -52,31 +52,36 @@ def balancing(shape: TableLayout, subnets: tuple[Range, ...]) -> Sequence[Messag
 
     The sets `CALLED` and `BALANCED` record where the sandbox's connections lead, within `subnets`
     of its overlays. They tell without a search whether conntrack can have something to forget.
+
+    The same applies to packets that the sandbox forwards from links of its own, as a VPN server
+    does. Those from its networks are left out, or they would reach the VIPs of its other networks.
     """
     table = table_of(shape)
     tcp = expr.protocol(0), expr.compare(0, b"\x06")
     udp = expr.protocol(0), expr.compare(0, b"\x11")
     translated = expr.ct_bit(expr.CT_STATUS, expr.STATUS_DNAT)
+    new = *expr.ct_bit(expr.CT_STATE, expr.STATE_NEW), expr.goto("opened")
+    behind, choose = expr.not_incoming_from("eth"), nft_maps.choose(shape)
     return [
         *nft_maps.maps(table, shape),
-        *nft_maps.redirecting_chains(
-            table, "out", nft.OUTPUT, nft.OUTNAT, [nft_maps.choose(shape)]
-        ),
+        *nft_maps.redirecting_chains(table, "out", nft.OUTPUT, nft.OUTNAT, [choose]),
+        *nft_maps.redirecting_chains(table, "pre", nft.PREROUTING, _AFTER_OWN, [behind + choose]),
         nft.add_set(table, "gone", shape.key),
+        nft.add_chain(table, "opened"),
         nft.add_base_chain(table, "flt", "filter", nft.OUTPUT, nft.FILTER),
-        nft.add_rule(
-            table, "flt", *expr.ct_bit(expr.CT_STATE, expr.STATE_NEW, unset=True), _ACCEPT
-        ),
-        nft.add_rule(table, "flt", *nft_maps.reject(shape)),
-        nft.add_rule(table, "flt", shape.load, expr.lookup_set("gone", 0), *tcp, expr.reset()),
+        nft.add_rule(table, "flt", *new),
+        nft.add_base_chain(table, "passing", "filter", nft.FORWARD, nft.FILTER),
+        nft.add_rule(table, "passing", *behind, *new),
+        nft.add_rule(table, "opened", *nft_maps.reject(shape)),
+        nft.add_rule(table, "opened", shape.load, expr.lookup_set("gone", 0), *tcp, expr.reset()),
         nft.add_dynamic_set(table, CALLED, shape.key),
         *(
-            nft.add_rule(table, "flt", *expr.to_subnet(subnet), shape.load, expr.note(CALLED, 0))
+            nft.add_rule(table, "opened", *expr.to_subnet(subnet), shape.load, expr.note(CALLED, 0))
             for subnet in subnets
             if (subnet.version == 6) is shape.ipv6
         ),
         nft.add_dynamic_set(table, BALANCED, shape.key),
-        nft.add_rule(table, "flt", *udp, *translated, shape.load, expr.note(BALANCED, 0)),
+        nft.add_rule(table, "opened", *udp, *translated, shape.load, expr.note(BALANCED, 0)),
     ]
 
 
