@@ -133,3 +133,17 @@ async def test_an_address_that_changes_its_owner_in_one_batch_leaves_no_late_sea
     assert not node.networks._machine.flows.is_due
     flow.kill()
     await flow.communicate()
+
+
+async def test_a_removed_task_stays_refused_after_a_repair(make_lab: MakeLab) -> None:
+    lab = await make_lab(1)
+    web = await service(lab, per_node=2)
+    (node,), (client, task) = lab.nodes, web.replicas
+    where = client.sandbox.netns, task.endpoint.address, 80
+    assert await ask(*where) == {"web.11": 1}
+    await web.drop(task)
+    node.networks._machine.damaged = True
+    await node.networks.audit()
+    assert await ask(*where) == {"!ConnectionRefusedError": 1}
+    await web.add(node, task.endpoint.address)
+    assert await ask(*where) == {"web.11": 1}

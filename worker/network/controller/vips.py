@@ -83,7 +83,9 @@ class Vips:
         """
         namespace = self._present.namespaces[name]
         endpoints = self._present.records[name].legs
-        namespace.load(self._groups_of(endpoints), endpoints)
+        networks = [endpoint.network_id for endpoint in endpoints]
+        gone = [at for at in namespace.refused if not any(table.at(one, at) for one in networks)]
+        namespace.load(self._groups_of(endpoints), endpoints, gone)
         namespace.forget_neighbours(self._misplaced(name, table))
 
     def _groups_of(self, endpoints: Sequence[Endpoint]) -> Groups:

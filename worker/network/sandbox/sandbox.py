@@ -434,14 +434,15 @@ class Namespace:
         with self._helper.inside(self._descriptor):
             self.udp, self.tcp = netns.udp_and_tcp(RESOLVER)
 
-    def load(self, groups: Groups, endpoints: Sequence[Endpoint]) -> None:
-        """Replace Shoal's nftables tables in the sandbox."""
+    def load(self, groups: Groups, endpoints: Sequence[Endpoint], gone: Sequence[str] = ()) -> None:
+        """Replace Shoal's nftables tables in the sandbox. `gone`: addresses that stay refused."""
         assert self.udp is not None
         assert self.tcp is not None
         requests = redirects(self.udp.getsockname()[1], self.tcp.getsockname()[1])
         subnets = tuple(subnet for endpoint in endpoints for subnet in endpoint.overlay_subnets)
         for shape in self._layouts:
             requests += balancing(shape, subnets)
+        requests += refusals(self._layouts, gone, ())
         ways = [way for way in ways_back(endpoints) if way.shape in self._layouts]
         for way in ways:
             requests += way.udp_rules()
@@ -460,7 +461,7 @@ class Namespace:
         self.earlier = Earlier(set() if self._new else None)
         self._chains, self._subnets, self._new = wanted, subnets, False
         self._ways_back = ways
-        self.refused = set()
+        self.refused = set(gone)
 
     def balance(self, changes: Sequence[Step]) -> None:
         """Apply changes of the load balancing to the sandbox's nftables tables.
