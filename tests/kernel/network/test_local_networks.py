@@ -284,3 +284,15 @@ async def test_containers_reach_published_ports_on_their_own_bridge(
     web, other = await box(lab, "web", "front", ports=WEB), await box(lab, "other", "front")
     for client in (other, web):
         assert await ask(client.netns, node.address, 8080) == {"web": 1}, client.id
+
+
+async def test_another_network_leaves_the_containers_own_default_route(make_lab: MakeLab) -> None:
+    lab = await make_lab(1)
+    networks = lab.nodes[0].networks
+    await create_network(lab, "front", "172.20.0.0/24")
+    await create_network(lab, "back", "172.22.0.0/24", internal=True)
+    made = await box(lab, "web", "front")
+    route = "nsenter", f"--net={made.netns}", "ip", "route"
+    sh(*route, "replace", "default", "via", "172.20.0.99")
+    await networks.reconnect(made.id, (*made.attachments, attachment_to(networks, "back")))
+    assert "default via 172.20.0.99" in sh(*route)

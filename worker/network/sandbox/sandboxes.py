@@ -386,7 +386,9 @@ class SandboxManager:
         try:
             namespace.disconnect(gone)
             self._connect(namespace, fresh, table)
-            namespace.reroute(record.legs)
+            # The container may have set a default route of its own.
+            if old.changing or _ways_out(old) != _ways_out(record):
+                namespace.reroute(record.legs)
             self._keep(record)
         except BaseException:
             # If the old endpoints cannot be restored now, `finish_changes` does it later.
@@ -532,6 +534,10 @@ class SandboxManager:
             bridged = self.subnet6 is not None and ip_address(ipv6) in self.subnet6
             ipv6 = ipv6 if bridged else ""
         return ipv4.partition("/")[0], ipv6
+
+
+def _ways_out(record: SandboxRecord) -> list[Endpoint]:
+    return [endpoint for endpoint in record.legs if endpoint.ways_out]
 
 
 def _reached_at(endpoints: Iterable[Endpoint]) -> Iterator[str]:
