@@ -266,3 +266,19 @@ async def test_ipv6_routes_of_published_ports_stay_during_a_restart_and_a_repair
     await lab.put(peer)
     await lab.restart(node)
     assert ": shoal0" not in sh("ip", "-n", node.netns, "-6", "address")
+
+
+async def test_a_host_port_does_not_undo_disable_ipv6(make_lab: MakeLab) -> None:
+    lab = await make_lab(1)
+    await lab.join()
+    (node,) = lab.nodes
+    await lab.put(NETWORK)
+    boxes = []
+    for off in (0, 1):
+        ports = (HostPort(protocol="tcp", published=8080 + off, target=80),)
+        sysctls = {"net.ipv6.conf.all.disable_ipv6": str(off)}
+        wanted = spec(f"box{off}", f"10.0.1.1{off}", host_ports=ports, sysctls=sysctls)
+        boxes.append(await node.networks.open_sandbox(wanted))
+    await lab.put(Peer(node_id="n1", index=1, address=node.address, ipv6=("fd77::1",)))
+    routes = [sh("nsenter", f"--net={one.netns}", "ip", "-6", "route") for one in boxes]
+    assert ["default" in text for text in routes] == [True, False]

@@ -255,8 +255,15 @@ class IngressIPv6:
             self._published.publish(gone, _translated(ports))
 
     def _hosts(self) -> Iterator[str]:
-        """Yield the IPv4 addresses of sandboxes that publish ports only on this node."""
-        sandboxes = (record.sandbox for record in self._sandboxes.records.values())
+        """Yield the IPv4 addresses of sandboxes that publish ports only on this node.
+
+        Those in which the user has disabled IPv6 are left out.
+        """
+        sandboxes = (
+            record.sandbox
+            for record in self._sandboxes.records.values()
+            if record.spec.sysctls.get("net.ipv6.conf.all.disable_ipv6") != "1"
+        )
         return (
             sandbox.node_address
             for sandbox in sandboxes
