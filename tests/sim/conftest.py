@@ -5,11 +5,7 @@ from collections.abc import Callable, Mapping
 
 import pytest
 
-from tests.support.virtual_time import REAL_TIME_MARKER, loop_factories
-
-
-def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", REAL_TIME_MARKER)
+from tests.support.virtual_time import loop_factories
 
 
 def pytest_asyncio_loop_factories(

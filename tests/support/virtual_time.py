@@ -17,8 +17,6 @@ from typing import Any
 import pytest
 import uvloop
 
-REAL_TIME_MARKER = "real_time: runs on uvloop, as the daemon does (sockets, processes, threads)"
-
 
 class Deadlock(RuntimeError):
     """All tasks wait and no timer is set, so nothing can ever happen again."""

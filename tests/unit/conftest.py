@@ -9,14 +9,10 @@ from collections.abc import Callable, Mapping
 import pytest
 from hypothesis import settings
 
-from tests.support.virtual_time import REAL_TIME_MARKER, loop_factories
+from tests.support.virtual_time import loop_factories
 
 settings.register_profile("shoal", derandomize=True, deadline=None)
 settings.load_profile("shoal")
-
-
-def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", REAL_TIME_MARKER)
 
 
 def pytest_asyncio_loop_factories(
