@@ -1,6 +1,7 @@
 """Runs containers with AppArmor, on kernels that have it."""
 
 from collections.abc import AsyncIterator
+from contextlib import aclosing
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,7 @@ from tests.support.fake_node import EngineNode, engine_node
 from tests.support.inside import begin, inside
 from worker.engine.apparmor import AppArmor
 from worker.engine.exec import ExecConfig
+from worker.engine.logs.logs import LogQuery
 
 pytestmark = [
     pytest.mark.root,
@@ -45,7 +47,9 @@ async def test_apparmor_refuses_mounts_and_allows_signals(node: EngineNode) -> N
     host = HostConfig(cap_add=("SYS_ADMIN",))
     text = await inside(node, "mkdir /m; mount -t tmpfs none /m || echo refused", host)
     assert text.endswith("refused\n")
-    ref = await begin(node, "trap 'exit 7' TERM; sleep 100 & kill -0 $! && wait")
+    ref = await begin(node, "trap 'exit 7' TERM; sleep 100 & kill -0 $! && echo up && wait")
+    async with aclosing(node.engine.streams.logs(ref, LogQuery(follow=True))) as lines:
+        assert (await anext(lines)).data == b"up\n"  # until the trap is set, TERM is ignored
     await node.engine.stop(ref, 60)
     assert node.engine.find(ref).current.exit_code == 7
 
