@@ -155,18 +155,34 @@ migrate-vm: setup ## take a port from Docker's routing mesh and give it back, in
 	$(BIN)/python -m lab.vm --debian $(DEBIAN) sh -c 'modprobe -a ip_vs ip_vs_rr br_netfilter vxlan && \
 		sysctl -qw net.ipv4.ip_forward=1 && SHOAL_LAB_PATIENCE=10 .venv/bin/pytest -q -s tests/migrate/test_routing_mesh.py'
 
-# Tests that depend on the kernel: cgroups, isolation, firewalls, encrypted networks, and a whole cluster.
-VM_TESTS := tests/kernel $(wildcard tests/integration/test_engine_*.py tests/integration/test_oci_*.py) tests/integration/test_main_job.py
-
 DEBIAN := 12
 
-.PHONY: vm-test
-vm-test: setup ## run the tests that depend on the kernel in a virtual machine: make vm-test DEBIAN=13 (root; slow without KVM)
+# Tests that depend on the kernel: cgroups, isolation, firewalls, encrypted networks, and a whole cluster. Each part has
+# its own machine, so `make -j2 vm-test` runs two at a time.
+VM_PARTS := $(addprefix vm-test-,kernel engine $(RUNTIMES) cluster)
+IN_VM := $(BIN)/python -m lab.vm --debian $(DEBIAN) --own-clock
+VM_PYTEST := .venv/bin/pytest -q -rsfE --timeout 900
+# The machine has no database servers.
+VM_ENGINE_TESTS := $(filter-out %_backup_databases.py,$(ENGINE_TESTS))
+
+.PHONY: vm-test vm-disk $(VM_PARTS)
+vm-test: $(VM_PARTS) ## run the tests that depend on the kernel in virtual machines: make vm-test DEBIAN=13 (root; slow without KVM)
+
+vm-disk: setup
 	@./tests/support/packages.sh vm
-	$(BIN)/python -m lab.vm --debian $(DEBIAN) .venv/bin/pytest -q -rs --timeout 900 $(VM_TESTS)
-	for runtime in $(RUNTIMES); do $(BIN)/python -m lab.vm --debian $(DEBIAN) env SHOAL_TEST_RUNTIME=$$runtime \
-		.venv/bin/pytest -q -rs --timeout 900 $(ENGINE_TESTS) || exit; done
-	$(BIN)/python -m lab.vm --debian $(DEBIAN) env SHOAL_LAB_PATIENCE=10 .venv/bin/pytest -q -rs tests/integration/test_reachability.py
+	@$(BIN)/python -c 'from lab.vm.vm_image import image; image("$(DEBIAN)")'
+
+vm-test-kernel: vm-disk
+	$(IN_VM) $(VM_PYTEST) tests/kernel
+
+vm-test-engine: vm-disk
+	$(IN_VM) $(VM_PYTEST) $(VM_ENGINE_TESTS) $(wildcard tests/integration/test_oci_*.py)
+
+$(addprefix vm-test-,$(RUNTIMES)): vm-test-%: vm-disk
+	$(IN_VM) env SHOAL_TEST_RUNTIME=$* $(VM_PYTEST) $(VM_ENGINE_TESTS)
+
+vm-test-cluster: vm-disk
+	$(IN_VM) env SHOAL_LAB_PATIENCE=10 $(VM_PYTEST) $(MAIN_TESTS) tests/integration/test_reachability.py
 
 .PHONY: vm-service
 vm-service: package setup ## test the Debian package in a virtual machine: restarts, an upgrade, a reboot, removal; also ARCH=arm64

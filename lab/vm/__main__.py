@@ -24,7 +24,7 @@ from lab.vm import vm_qemu
 from lab.vm.vm_image import ARCHS, JOB, PROJECT, RELEASES, TREE, Image, image
 
 _LEFT_OUT = {".git", ".venv", ".hypothesis", ".mypy_cache", ".pytest_cache", ".ruff_cache"}
-_LEFT_OUT |= {"__pycache__", "node_modules"}
+_LEFT_OUT |= {"node_modules"}
 
 _SCRIPT = f"""\
 cd {TREE} && ln -s /opt/venv .venv
@@ -55,6 +55,11 @@ systemctl poweroff --force --force
 @click.option("--stock", is_flag=True, help="Use a VM without .venv and test tools.")
 @click.option("--memory", default=3072, show_default=True, help="Memory of the VM in MiB.")
 @click.option("--cpus", default=2, show_default=True, help="CPUs of the VM.")
+@click.option(
+    "--own-clock",
+    is_flag=True,
+    help="Without KVM, use one CPU and slow the clock down with it, so that timeouts still fit.",
+)
 @click.option("--reboots", is_flag=True, help="Let the VM reboot. COMMAND then runs again.")
 @click.option("--console", type=click.Path(dir_okay=False), help="File for the VM's kernel log.")
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
@@ -64,6 +69,7 @@ def main(
     stock: bool,
     memory: int,
     cpus: int,
+    own_clock: bool,
     reboots: bool,
     console: str | None,
     command: tuple[str, ...],
@@ -72,7 +78,10 @@ def main(
         disk = image(debian, arch, "stock" if stock else "tests")
         drive = f"file={disk.disk},format=raw,snapshot=on"
         options = () if reboots else ("-no-reboot",)
-        sys.exit(run(disk, drive, command, options, console, memory=memory, cpus=cpus))
+        code = run(
+            disk, drive, command, options, console, memory=memory, cpus=cpus, own_clock=own_clock
+        )
+        sys.exit(code)
     except LabError as error:
         click.echo(f"lab.vm: {error}", err=True)
         sys.exit(125)
@@ -87,6 +96,7 @@ def run(
     *,
     memory: int = 3072,
     cpus: int = 2,
+    own_clock: bool = False,
 ) -> int:
     """Run a command in a virtual machine, and return its exit code.
 
@@ -97,7 +107,7 @@ def run(
         tree, status = Path(directory, "tree.tar"), Path(directory, "status")
         log = Path(console or Path(directory, "console"))
         _pack(tree, shlex.join(command))
-        argv = vm_qemu.command(disk, drive, log, memory=memory, cpus=cpus)
+        argv = vm_qemu.command(disk, drive, log, memory=memory, cpus=cpus, own_clock=own_clock)
         with _running([*argv, *_channels(tree, status), *options]) as machine:
             assert machine.stdout is not None
             # Copy the output through a pipe. If standard output is a file, QEMU would open it

@@ -79,11 +79,11 @@ echo 'deb [trusted=yes] file:/opt/debs ./' >/etc/apt/sources.list
         packages=(
             *("nftables", "iptables", "conntrack", "tcpdump", "iperf3", "iputils-ping"),
             *("ca-certificates", "curl", "python3", "python3-venv"),
-            *("busybox-static", "docker-registry", "crun", "runc", "tini", "git"),
+            *("busybox-static", "docker-registry", "crun", "runc", "tini", "git", "haproxy"),
         ),
         offered=(),
         finish=f"""\
-systemctl --quiet mask docker.service docker.socket docker-registry containerd
+systemctl --quiet mask docker.service docker.socket docker-registry containerd haproxy
 python3 -m venv /opt/venv
 /opt/venv/bin/pip install --quiet /opt/wheels/*.whl
 /opt/venv/bin/pip install --quiet --no-deps --no-build-isolation --editable {TREE}

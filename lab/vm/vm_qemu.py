@@ -30,9 +30,10 @@ _KINDS = {
 # AppArmor profiles and status messages on the console would add minutes to a boot.
 # With the usual timeout, systemd would treat slow services as failed.
 # With random addresses, QEMU translates the libraries again for each process that starts.
+# Clearing each allocation, and printing each change of a link, are slow, too.
 _PATIENT = (
     "systemd.mask=apparmor.service systemd.show_status=no systemd.default_timeout_start_sec=1200 "
-    "norandmaps"
+    "norandmaps init_on_alloc=0 loglevel=4"
 )
 
 
@@ -49,11 +50,21 @@ def has_kvm(arch: str) -> bool:
 
 
 def command(
-    image: Image, drive: str, console: Path, kernel_options: str = "", *, memory: int, cpus: int
+    image: Image,
+    drive: str,
+    console: Path,
+    kernel_options: str = "",
+    *,
+    memory: int,
+    cpus: int,
+    own_clock: bool = False,
 ) -> list[str]:
     """Return the QEMU command that boots the disk `drive` with the image's kernel.
 
     `drive` is a value for QEMU's option `-drive`. The caller adds further devices.
+
+    With `own_clock`, each emulated instruction takes 1 ns on the machine's clock, however long it
+    really takes. Such a machine has one CPU, because QEMU would run them all in one thread.
     """
     kind = _KINDS[image.arch]
     kvm = has_kvm(image.arch)
@@ -65,11 +76,12 @@ def command(
         f"{kernel_options}"
     )
     fast: Sequence[str] = ("-accel", "kvm", "-cpu", "host")
-    slow = ("-accel", "tcg,thread=multi", "-cpu", kind.cpu)
+    emulation = ("tcg", "-icount", "shift=0") if own_clock else ("tcg,thread=multi",)
+    slow = ("-accel", *emulation, "-cpu", kind.cpu)
     return [
         *(*kind.program, "-nodefaults", "-display", "none"),
         *(fast if kvm else slow),
-        *("-m", str(memory), "-smp", str(cpus)),
+        *("-m", str(memory), "-smp", str(1 if own_clock and not kvm else cpus)),
         *("-kernel", str(image.kernel), "-initrd", str(image.initrd), "-append", options),
         *("-drive", f"{drive},if=virtio,cache=unsafe"),
         *("-serial", f"file:{console}", "-device", "virtio-rng-pci"),

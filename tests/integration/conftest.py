@@ -9,13 +9,11 @@ import re
 import shutil
 import traceback
 from collections.abc import Generator, Iterator
-from pathlib import Path
 
 import pytest
 
 from common.errors import ShoalError
 from lab import leaks
-from lab.api import patience
 from lab.cluster import Cluster
 from lab.machine import Machine
 from tests.support.fake_node import RUNTIME
@@ -80,8 +78,6 @@ def missing_requirement() -> str:
         return "lab machines need root"
     if shutil.which("busybox") is None:
         return "lab images need busybox-static"
-    if "QEMU TCG" in Path("/proc/cpuinfo").read_text() and patience() == 1:
-        return "an emulated processor needs longer deadlines: set SHOAL_LAB_PATIENCE=10"
     return ""
 
 

@@ -33,6 +33,15 @@ def test_a_machine_with_another_processor_is_emulated(tmp_path: Path) -> None:
     assert "host" not in argv
 
 
+@pytest.mark.parametrize(("kvm", "expected"), [(False, ("shift=0", "1")), (True, (None, "2"))])
+def test_only_an_emulated_machine_gets_its_own_clock(tmp_path, monkeypatch, kvm, expected):
+    monkeypatch.setattr(vm_qemu, "has_kvm", lambda _: kvm)
+    image = Image(tmp_path, "amd64")
+    argv = vm_qemu.command(image, "file=x", tmp_path / "c", memory=1, cpus=2, own_clock=True)
+    options = dict(itertools.pairwise(argv))
+    assert (options.get("-icount"), options["-smp"]) == expected
+
+
 def test_deadlines_are_longer_on_a_slow_computer(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SHOAL_LAB_PATIENCE", "3")
     with pytest.raises(LabError, match=r"not within 0.03 s: it snows"):
