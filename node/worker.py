@@ -70,7 +70,7 @@ class Worker:
             config.image_cleanup,
             clock,
         )
-        self.disk = DiskWatch(config.state_dir, self._container_names)
+        self.disk = DiskWatch(config.state_dir, self._container_names, self._written_paths)
         self.task_needs: Callable[[], TaskNeeds] = TaskNeeds  # replaced when an agent is created
         # replaced when an agent is created
         self.route_counters: Callable[[], Awaitable[list[RouteCounters]]] | None = None
@@ -106,6 +106,16 @@ class Worker:
 
     def _container_names(self) -> dict[str, str]:
         return {container.id: container.name for container in self.engine.list(all=True)}
+
+    def _written_paths(self) -> set[str]:
+        # Failed containers count, because a full disk ends a database.
+        return {
+            mount.source
+            for container in self.engine.list(all=True)
+            if container.live or container.exit_code
+            for mount in container.record.mounts
+            if mount.type in ("bind", "volume") and not mount.read_only
+        }
 
     async def _follow_name_servers(self) -> None:
         changed = asyncio.Event()

@@ -1,6 +1,7 @@
 """Tells whether a disk is full or nearly full, and words the warning."""
 
 import os
+import shlex
 from pathlib import Path
 from typing import NamedTuple
 
@@ -59,11 +60,24 @@ def read_room(directory: Path) -> Room:
 
 def summary(directory: Path, room: Room) -> str:
     """Return the beginning of `warning`, for which no files have to be measured."""
+    effect = ", so builds fail and logs are dropped" if room.is_full else ""
+    return _state(directory, room) + effect
+
+
+def data_warning(point: Path, room: Room) -> str:
+    """Return the warning for the disk at `point`, which has only volumes and bind mounts."""
+    return (
+        f"{_state(point, room)}; containers write there, to a volume or a bind mount; "
+        f"look with `du -xhd1 {shlex.quote(str(point))} | sort -h`"
+    )
+
+
+def _state(directory: Path, room: Room) -> str:
     left = f"{size_text(room.free)} are free"
     if room.lacks_files:
         left = f"only {room.free_files} more files fit"
     if room.is_full:
-        return f"{DISK_FULL}, that of {directory}: {left}, so builds fail and logs are dropped"
+        return f"{DISK_FULL}, that of {directory}: {left}"
     return f"the disk of {directory} is nearly full: {left}"
 
 

@@ -1,13 +1,14 @@
-"""Warns before a disk with Shoal's files is full."""
+"""Warns before a disk with Shoal's files, or with data of containers, is full."""
 
 import asyncio
+import contextlib
 import logging
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 
 from common.asyncio_tasks import read_in_thread
-from common.disk import consumers, disk_room
+from common.disk import consumers, disk_room, local_disks
 from common.disk.disk_room import Room
 
 CHECK_S = 10.0  # time between two checks of the free space
@@ -25,8 +26,17 @@ class DiskWatch:
     A directory under `state_dir` may be on a disk of its own.
     """
 
-    def __init__(self, state_dir: Path, names: Callable[[], Mapping[str, str]] = dict) -> None:
-        """`names` returns the names of the containers by their ids."""
+    def __init__(
+        self,
+        state_dir: Path,
+        names: Callable[[], Mapping[str, str]] = dict,
+        written: Callable[[], Collection[str]] = tuple,
+    ) -> None:
+        """`names` returns the names of the containers by their ids.
+
+        `written` returns the paths to which containers write. Their local disks are checked, too.
+        """
+        self._written = written
         self._names = names
         self._state_dir = state_dir
         self._counted = -COUNT_S  # time of the last measurement, by the event loop's clock
@@ -49,31 +59,33 @@ class DiskWatch:
         space has changed much. While a disk is nearly full, this also happens every `COUNT_S`
         seconds.
         """
-        rooms = await read_in_thread(_rooms, self._state_dir)
-        low = {directory: room for directory, room in rooms.items() if room.is_low}
+        own, others = await read_in_thread(_rooms, self._state_dir, self._written())
+        low = {directory: room for directory, room in (own | others).items() if room.is_low}
         now = asyncio.get_running_loop().time()
         # Change the warnings rarely, because each change is sent to the managers.
         before = self._low
         same = low.keys() == before.keys() and all(_is_like(before[at], low[at]) for at in low)
         if same and (not low or now - self._counted < COUNT_S):
             return
+        of_state = sorted(low.keys() & own.keys())
+        of_data = [disk_room.data_warning(at, low[at]) for at in sorted(low.keys() - own.keys())]
 
         def warn_briefly() -> None:
             if not same:
-                self.warnings = tuple(disk_room.summary(at, low[at]) for at in sorted(low))
+                self.warnings = (*(disk_room.summary(at, low[at]) for at in of_state), *of_data)
 
         # It takes minutes to measure millions of files, and the warning must not wait for that.
         late = asyncio.get_running_loop().call_later(_MEASURE_S, warn_briefly)
         warnings = []
         try:
-            for directory in sorted(low):
+            for directory in of_state:
                 found = await read_in_thread(
                     consumers.measure, self._state_dir, directory, self._names()
                 )
-                warnings.append(disk_room.warning(directory, rooms[directory], found))
+                warnings.append(disk_room.warning(directory, low[directory], found))
         finally:
             late.cancel()
-        self.warnings = tuple(warnings)
+        self.warnings = (*warnings, *of_data)
         self._low, self._counted = low, now
         for line in self.warnings:
             log.warning("%s", line)
@@ -96,8 +108,8 @@ def _is_near(before: int, now: int, noise: int) -> bool:
     return before // 2 - noise <= now <= before * 5 // 4 + noise
 
 
-def _rooms(state_dir: Path) -> dict[Path, Room]:
-    """Return the free space of the disks that hold `state_dir` and the directories in it.
+def _rooms(state_dir: Path, written: Collection[str]) -> tuple[dict[Path, Room], dict[Path, Room]]:
+    """Return the free space of the disks of `state_dir`, and of the other disks of `written`.
 
     The key is a directory on the disk. Raises OSError. Call it in a thread: it blocks.
     """
@@ -105,4 +117,9 @@ def _rooms(state_dir: Path) -> dict[Path, Room]:
     for entry in sorted(os.scandir(state_dir), key=lambda entry: entry.name):
         if entry.is_dir(follow_symlinks=True):
             found.setdefault(os.stat(entry.path).st_dev, Path(entry.path))
-    return {directory: disk_room.read_room(directory) for directory in found.values()}
+    others = {}
+    for device, point in local_disks.disks_of(written).items():
+        if device not in found:
+            with contextlib.suppress(OSError):  # it was unmounted meanwhile
+                others[point] = disk_room.read_room(point)
+    return {directory: disk_room.read_room(directory) for directory in found.values()}, others

@@ -2,13 +2,15 @@
 
 import asyncio
 import logging
+import os
 import tempfile
 from pathlib import Path
 
 import pytest
 
-from common.disk import consumers, disk_room
+from common.disk import consumers, disk_room, local_disks
 from common.disk.disk_room import Room
+from common.disk.mount_table import MountEntry
 from node.host import disk_watch
 from node.host.disk_watch import DiskWatch
 
@@ -113,3 +115,36 @@ async def test_the_warning_does_not_wait_until_many_files_are_measured(
     short = f"the disk of {tmp_path} is nearly full: 9.0 GB are free"
     assert meanwhile == [(short,), watch.warnings]
     assert watch.warnings[0].startswith(f"{short}; ")
+
+
+@pytest.mark.parametrize("kind", ["xfs", "nfs4", "fuse.sshfs", "autofs"])
+async def test_a_disk_with_only_data_of_containers_is_watched_if_it_is_local(
+    tmp_path: Path, free: dict[str, int], monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    (tmp_path / "db").mkdir()
+    (tmp_path / "db/_data").symlink_to("/dev/../dev/shm/db")
+    (tmp_path / "db/loop").symlink_to("loop")
+    mounts = [
+        MountEntry(at, "/", k, frozenset())
+        for at, k in (("/", "ext4"), (str(tmp_path), "ext4"), ("/dev/shm", kind))
+    ]
+    monkeypatch.setattr(local_disks, "read_mounts", lambda: mounts)
+    touched = []
+    for name in ("stat", "lstat", "statvfs"):
+        real = getattr(os, name)
+        monkeypatch.setattr(
+            os, name, lambda at, real=real, **more: touched.append(str(at)) or real(at, **more)
+        )
+    paths = [f"{tmp_path}/db/{name}" for name in ("", "loop", "_data", "_data/more")]
+    watch = DiskWatch(tmp_path, written=lambda: paths)
+    free["bytes"] = 0
+    await watch.check()
+    if kind == "xfs":
+        [line] = watch.warnings[1:]
+        assert line.startswith("a disk is full, that of /dev/shm: 0 MB are free; containers write")
+    else:
+        assert len(watch.warnings) == 1
+        assert not any(at.startswith("/dev/shm") for at in touched)
+    paths.clear()
+    await watch.check()
+    assert len(watch.warnings) == 1
