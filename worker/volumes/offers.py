@@ -32,7 +32,7 @@ class VolumeOffers:
         `running_with` returns the names of the running containers that use a volume.
         """
         self._volumes = volumes
-        self._running_with = running_with
+        self.running_with = running_with
         self._offers: dict[str, _Offer] = {}  # offers, by the id of the `volume move`
 
     async def offer(self, move_id: str, volume: Volume, peer: str) -> None:
@@ -78,7 +78,7 @@ class VolumeOffers:
             await run_in_thread_shielded(pieces.close)
 
     def _check_unused(self, name: str) -> None:
-        if running := self._running_with(name):
+        if running := self.running_with(name):
             raise Conflict(f"container {running[0]} runs with volume {name}; stop it first")
 
 

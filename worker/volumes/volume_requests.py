@@ -43,7 +43,7 @@ from common.protocol.local_volumes import (
     is_reportable,
 )
 from common.waiting import at_most
-from worker.volumes import incoming, options
+from worker.volumes import incoming, mount, options
 from worker.volumes.api_view import ANONYMOUS, LOCAL, Volume
 from worker.volumes.damaged_record import warning
 from worker.volumes.directories import incoming_ids
@@ -160,6 +160,8 @@ class VolumeRequestHandler:
             case action if action == SET_ASIDE:
                 await self._volumes.rename(request.name, request.new_name)
             case action if action == SWAP:
+                if self._volumes.has(request.name) and self._volumes.has(request.new_name):
+                    await self._check_replaceable(request.name)
                 await self._volumes.swap(request.name, request.new_name, request.old_name)
             case action if action == MARK:
                 await _with_progress(self._mark(request.marks), request, send)
@@ -182,6 +184,17 @@ class VolumeRequestHandler:
         if reason := obstacle(volume):
             raise Conflict(f"volume {name} cannot be copied: {reason}")
         return volume
+
+    async def _check_replaceable(self, name: str) -> None:
+        """Raise Conflict if a standalone container or a mount would follow the old files."""
+        directory = self._volumes.root / name
+        if await read_in_thread(mount.holds_mounts, directory):
+            raise Conflict(
+                f"something is mounted in {directory}, and would hide the new files after a "
+                "reboot; unmount it, and remove it from /etc/fstab"
+            )
+        if running := {*self._offers.running_with(name)} & {*self._containers_of(name)}:
+            raise Conflict(f"container {min(running)} runs with volume {name}; stop it first")
 
     async def _remove(self, name: str) -> None:
         """Remove a volume if it exists."""

@@ -395,3 +395,25 @@ async def test_a_container_that_starts_between_offer_and_copy_fails_the_copy(
         stream += piece
         old.running.clear()
     assert isinstance(list(Parser().feed(stream))[-1], Failed)
+
+
+@pytest.mark.parametrize("cause", ["container shell runs", "something is mounted"])
+async def test_a_volume_is_not_replaced_under_a_container_or_a_mount(
+    nodes: list[Node], monkeypatch: pytest.MonkeyPatch, cause: str
+) -> None:
+    node, points = nodes[0], set()
+    monkeypatch.setattr("worker.volumes.mount.mount_points", lambda: points)
+    await node.volumes.create("restored")
+    node.containers["data"] = ["shell"]
+    if "runs" in cause:
+        node.running = ["shell"]
+    else:
+        points.add(bytes(node.volumes.path("data").resolve()))
+    names = {"new_name": "restored", "old_name": "before"}
+    assert (await node.ask(SWAP, "data", **names)).error.startswith(cause)
+    assert (node.volumes.path("data") / "table").exists()
+    points.clear()
+    for running in ([], ["shell"]):  # a new leader repeats the step
+        node.running = running
+        assert (await node.ask(SWAP, "data", **names)).is_done
+    assert (node.volumes.path("before") / "table").exists()
