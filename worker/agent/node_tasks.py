@@ -170,10 +170,7 @@ class NodeTasks:
             task_manager = self._run_task(task, task.status)
         else:
             task_manager.update(task)
-            own = task_manager.status
-            if own.state > task.status.state or own.image_volumes != task.status.image_volumes:
-                # The cluster knows an older state of the task, so the last report may be lost. Send
-                # it again.
+            if _is_outdated(task.status, task_manager.status):
                 self.reporter.note(task.id, task_manager.status)
         self._database.put(task_manager.task, task_manager.status)
 
@@ -248,6 +245,15 @@ class NodeTasks:
             for one in reversed(self._task_managers.values())
         )
         self.reporter.note(task.id, status, waits=waits)
+
+
+def _is_outdated(known: TaskStatus, own: TaskStatus) -> bool:
+    """Whether the cluster lacks this node's last report of a task, as after a restore."""
+    if own.state > known.state or own.image_volumes != known.image_volumes:
+        return True
+    # A task stays RUNNING through a reboot, but no request reaches it with its status from before.
+    has_moved = (own.boot_id, own.node_address) != (known.boot_id, known.node_address)
+    return has_moved and own.state is known.state is TaskState.RUNNING
 
 
 async def _after(

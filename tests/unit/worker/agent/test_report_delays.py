@@ -4,6 +4,7 @@ import asyncio
 import random
 
 import pytest
+from msgspec.structs import replace
 
 from common.model.mounts import Mount
 from common.model.task import ContainerSpec, TaskState, TaskStatus
@@ -80,3 +81,25 @@ async def test_tasks_that_start_together_share_a_report(tmp_path, ids, reports) 
         await tasks.remove_all()
     await tasks.close()
     assert reports == found
+
+
+@pytest.mark.parametrize(
+    "outdated", [{"boot_id": "earlier"}, {"node_address": "10.192.4.99"}, {"state": S.READY}, {}]
+)
+async def test_a_status_is_sent_again_if_a_restored_cluster_lacks_it(tmp_path, outdated) -> None:
+    engine, task = FakeEngine(random.Random(1)), build.task(node="a", state=S.ASSIGNED)
+    tasks = NodeTasks(engine, tmp_path / "tasks.db", LoopClock(), "boot", starts=4)
+    async with asyncio.TaskGroup() as group:
+        await tasks.begin(group)
+        tasks.apply(Assign(sequence=1, tasks=(task,)))
+        await asyncio.sleep(1)
+        first = tasks.reporter.next()
+        tasks.reporter.stored(first.number)
+        known = replace(task, status=replace(first.updates[0].status, **outdated))
+        tasks.reporter.begin_session()
+        tasks.apply(Assign(sequence=1, complete=True, tasks=(known,)))
+        await asyncio.sleep(1)
+        again = tasks.reporter.next()
+        await tasks.remove_all()
+    await tasks.close()
+    assert again == (first if outdated else None)
