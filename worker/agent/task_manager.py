@@ -124,9 +124,6 @@ class TaskManager:
         while not self._removed:
             self._news.clear()
             seen = self._executor.observe(self.task.id)
-            is_started = seen is not None and seen.state != "created"
-            if is_started or self.status.state.has_ended:
-                self._started.set()
             step = next_step(
                 self.status.state,
                 self.task.desired_state,
@@ -134,6 +131,10 @@ class TaskManager:
                 revive=self._revive,
                 moved=moved(self.status, seen, self._boot_id),
             )
+            # After a reboot, a container that has run before is still to be started.
+            is_started = seen is not None and seen.state != "created" and step is not Step.START
+            if is_started or self.status.state.has_ended:
+                self._started.set()
             if step in _STEPS_TO_START and not self._may_start.is_set():
                 await self._unless(self._news, self._may_start.wait())
                 continue

@@ -187,7 +187,7 @@ async def test_a_completed_job_is_not_repeated_if_a_power_cut_took_its_last_stat
     )
     async with asyncio.TaskGroup() as group:
         group.create_task(manager.run())
-        await manager.started()
+        await asyncio.sleep(1)
         manager.update(replace(job, status=replace(manager.status, state=TaskState.COMPLETE)))
         may_start.set()
         await asyncio.sleep(1)
@@ -209,3 +209,30 @@ async def test_the_api_socket_of_a_task_without_a_container_is_closed() -> None:
     async with run_task(Engine(), [], until=TaskState.REJECTED):
         assert sockets
     assert not sockets
+
+
+@pytest.mark.parametrize("desired", [TaskState.RUNNING, TaskState.SHUTDOWN])
+async def test_after_a_reboot_a_log_is_followed_once_the_container_runs_again(desired) -> None:
+    engine, may_start = FailingEngine(), asyncio.Event()
+    await engine.create(TASK)
+    engine.change(TASK.id, state="exited")
+    manager = TaskManager(
+        TASK,
+        replace(TASK.status, state=TaskState.RUNNING, boot_id="old"),
+        engine,
+        Slots(WORK_S),
+        LoopClock(),
+        lambda *_: None,
+        may_start=may_start,
+        fence=VolumeFence(engine, lambda _: None),
+        boot_id="new",
+    )
+    async with asyncio.TaskGroup() as group:
+        group.create_task(manager.run())
+        await asyncio.sleep(1)
+        manager.update(replace(TASK, desired_state=desired))
+        may_start.set()
+        assert await manager.started()
+        seen = engine.observe(TASK.id)
+        manager.remove()
+    assert seen.live is desired.to_run
