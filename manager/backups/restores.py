@@ -20,8 +20,10 @@ from common.protocol.local_volumes import PROGRESS_S, VolumeReply
 from manager.backups import coverage, versions
 from manager.backups.repository import RemoteRepository
 from manager.local_volumes.changes import Restore
+from manager.local_volumes.move_checks import staying_notes
 from manager.local_volumes.prepared import Prepared, Progress
 from manager.specs import local_volumes
+from manager.specs.local_volumes import NamedVolume, Scope
 from manager.specs.node_release import REPOSITORY_BACKUPS, check_release
 from manager.store.store import Store, View
 from manager.volume_backups import empty_restores
@@ -72,6 +74,15 @@ class RepositoryRestores:
         again = replace(wish, to="NODE").command
         old, node = nodes_for(view, service, wish.to, again, _home(view, volumes))
         check_release(node, REPOSITORY_BACKUPS)
+        # A restored volume is a directory of the node, which must not replace a file server.
+        mounted = _mounted(view, [service], old)
+        notes = [
+            f"volume {name} is not restored, because it has options or a driver"
+            for name in volumes
+            if name in mounted
+        ]
+        if not (volumes := [name for name in volumes if name not in mounted]):
+            raise Conflict(notes[0])
         snapshots = await repository.snapshots(node.id)
         sources = _sources(view, wish.source, volumes, snapshots)
         found = versions.choose(repository.plan, snapshots, sources.values(), wish.version)
@@ -83,7 +94,11 @@ class RepositoryRestores:
         stacks = {name: users.stack_with(view, records.get(view, name)) for name in volumes}
         fill = partial(_fill, repository, chosen, stacks)
         prepared = await self._restores.plan(service, volumes, old, node, fill, wish.command)
-        return replace(prepared, notes=(*prepared.notes, *_left_behind(view, prepared)))
+        if old.id != node.id:
+            names = _mounted(view, prepared.services, old)
+            staying = (NamedVolume(name, Scope.SERVICE, is_plain=False) for name in names)
+            notes += staying_notes(view, staying, prepared.services, old, node)
+        return replace(prepared, notes=(*prepared.notes, *notes, *_left_behind(view, prepared)))
 
     async def _check_not_empty(self, wish: Wish, old: Node, chosen: Mapping[str, Snapshot]) -> None:
         sizes = [await self._restores.sizes(old.id, name, one.size) for name, one in chosen.items()]
@@ -93,6 +108,12 @@ class RepositoryRestores:
                 f"version {version_of(chosen[empty[0]].made_at)} of {', '.join(empty)} is empty; "
                 f"choose another one with --version, or run: {again}"
             )
+
+
+def _mounted(view: View, services: Sequence[Service], node: Node) -> list[str]:
+    """Return the volumes of `services` that a user has created on `node` with options."""
+    names = {name for service in services for name in local_volumes.names_of(service)}
+    return sorted(name for name in names if records.is_mounted(view, name, node.id))
 
 
 def _left_behind(view: View, prepared: Prepared) -> list[str]:

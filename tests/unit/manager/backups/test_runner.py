@@ -355,3 +355,29 @@ async def test_a_longer_retention_applies_to_a_backup_that_is_under_way(disks, n
     await disks.world.put(replace(plan, keep="7d"))
     assert await error_of(steps) == ""
     assert old in nodes.snapshots
+
+
+async def test_a_volume_on_a_file_server_does_not_block_a_restore(disks, nodes):
+    for node in disks.on:
+        await disks.mount(node, "wal")
+    [home] = disks.where(await disks.create("db", "data", "wal"))
+    await nodes.enable()
+    assert await nodes.run() == ""
+    assert await nodes.restore("db") == ""
+    assert [one.snapshot.name for one in nodes.done(actions.RESTORE)[0].volumes] == ["data"]
+    disks.mounted[other(home)].clear()
+    await disks.rest()
+    for name in ("db", "data"):
+        with pytest.raises(Conflict, match=r"need volume wal, .* create it on"):
+            await nodes.restore(name, to=other(home))
+
+
+async def test_an_earlier_backup_does_not_replace_a_volume_on_a_file_server(disks, nodes):
+    for node in disks.on:
+        await disks.mount(node, "wal")
+    await disks.create("db", "data", "wal")
+    await nodes.enable()
+    await nodes.run()
+    nodes.snapshots.append(replace(nodes.of("data")[0], name="wal"))
+    with pytest.raises(Conflict, match="volume wal is not restored"):
+        await nodes.restore("wal")
