@@ -6,7 +6,7 @@ Only periods that have a version count, so backups that keep failing use up none
 import datetime as dt
 import itertools
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Sequence
 
 from common.errors import Invalid
 from common.model.backups import KEEP, BackupPlan, Snapshot
@@ -39,14 +39,12 @@ def expired(plan: BackupPlan, snapshots: Iterable[Snapshot]) -> list[Snapshot]:
         series.setdefault((one.name, is_stray(plan, one)), []).append(one)
     counts = parse(plan.keep)
     found: list[Snapshot] = []
+    around_loss = {_pause(one) for versions in series.values() for one in _around_loss(versions)}
     for versions in series.values():
         kept = {one.id for one in versions if versions[0].made_at - one.made_at < RECENT}
         # Empty versions must not push out the last one with data.
         kept |= {next((one.id for one in versions if one.size), "")}
-        for new, old in itertools.pairwise(versions):
-            is_loss = new.key != old.key or new.size < old.size / 2
-            if is_loss and versions[0].made_at - new.made_at < BEFORE_LOSS:
-                kept |= {old.id, new.id}  # only `new` shows the loss and its time to later calls
+        kept |= {one.id for one in versions if _pause(one) in around_loss}
         for unit, count in counts.items():
             newest: dict[str, str] = {}
             for one in versions:
@@ -54,3 +52,15 @@ def expired(plan: BackupPlan, snapshots: Iterable[Snapshot]) -> list[Snapshot]:
             kept |= set([*newest.values()][:count])
         found += (one for one in versions if one.id not in kept)
     return found
+
+
+def _around_loss(versions: Sequence[Snapshot]) -> Iterator[Snapshot]:
+    for new, old in itertools.pairwise(versions):
+        is_loss = new.key != old.key or new.size < old.size / 2
+        if is_loss and versions[0].made_at - new.made_at < BEFORE_LOSS:
+            yield from (old, new)  # only `new` shows the loss and its time to later calls
+
+
+def _pause(one: Snapshot) -> tuple[dt.datetime, str, str]:
+    """Return what the volumes of one pause have in common. Their service needs all of them."""
+    return one.made_at, one.plan_id, one.stack

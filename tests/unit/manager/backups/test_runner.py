@@ -381,3 +381,12 @@ async def test_an_earlier_backup_does_not_replace_a_volume_on_a_file_server(disk
     nodes.snapshots.append(replace(nodes.of("data")[0], name="wal"))
     with pytest.raises(Conflict, match="volume wal is not restored"):
         await nodes.restore("wal")
+
+
+async def test_the_version_before_a_loss_keeps_all_volumes_of_its_pause(disks, nodes):
+    await disks.create("db", "data", "wal")
+    await nodes.enable(keep="1d")
+    await nodes.run()
+    [good], nodes.sizes["data"] = nodes.of("data"), 10
+    await asyncio.sleep(4 * DAY)
+    assert await nodes.restore("db", version=version_of(good.made_at)) == ""
