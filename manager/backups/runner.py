@@ -90,7 +90,7 @@ class Backups:
         if needs_check(REPOSITORY):
             yield ("check", REPOSITORY), do.check_repository
 
-    def _steps(self, view: View, plan: BackupPlan, say: Say = lambda _: None) -> Steps:
+    def _steps(self, view: View, plan: BackupPlan, say: Say | None = None) -> Steps:
         return Steps(
             store=self._store,
             clock=self._clock,

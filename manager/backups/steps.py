@@ -62,11 +62,12 @@ class Steps:
         saving: MutableMapping[str, asyncio.Lock],
         own_id: str,
         before: Before,
-        say: Say = lambda _: None,
+        say: Say | None = None,
     ) -> None:
         """Only the holder of `turn` writes to the repository. `own_id` is the id of this node.
 
         `saving` has a lock for each volume, so that no second dump overwrites one that is copied.
+        `say` reports to the user who has asked for the steps; scheduled ones have none.
         """
         self._store = store
         self._clock = clock
@@ -76,7 +77,8 @@ class Steps:
         self._saving = saving
         self._own_id = own_id
         self._before = before
-        self._say = say
+        self._say: Say = say or (lambda _: None)
+        self._is_scheduled = say is None
 
     # Backups
 
@@ -142,7 +144,13 @@ class Steps:
 
     async def _note(self, result: BackupResult) -> None:
         for one in result.snapshots:
-            made = partial(results.made, name=one.name, at=one.made_at, size=one.size)
+            made = partial(
+                results.made,
+                name=one.name,
+                at=one.made_at,
+                size=one.size,
+                is_scheduled=self._is_scheduled,
+            )
             warning = "; ".join(result.notes)
             if warning := await self._store.update(partial(made, plan=self._plan, warning=warning)):
                 self._tell(f"warning: {one.name}: {warning}")

@@ -390,3 +390,18 @@ async def test_the_version_before_a_loss_keeps_all_volumes_of_its_pause(disks, n
     [good], nodes.sizes["data"] = nodes.of("data"), 10
     await asyncio.sleep(4 * DAY)
     assert await nodes.restore("db", version=version_of(good.made_at)) == ""
+
+
+@pytest.mark.parametrize("is_intended", [True, False])
+async def test_scheduled_backups_do_not_hide_that_a_volume_has_shrunk(disks, nodes, is_intended):
+    await disks.create()
+    await nodes.enable(schedule="@hourly")
+    for nodes.sizes["data"] in (50_000_000, 1000):
+        await asyncio.sleep(3 * HOUR)
+    assert nodes.why() == {("data", "warning", "the last backup needs attention")}
+    if is_intended:
+        await nodes.run("data")
+    else:
+        nodes.sizes["data"] = 50_000_000
+    await asyncio.sleep(2 * HOUR)
+    assert nodes.why() == set()
