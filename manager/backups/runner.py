@@ -68,11 +68,14 @@ class Backups:
         do, at, found = self._steps(view, plan), self._new_version(), coverage.targets(view)
         groups = [group for group in coverage.groups(found) if not steps.moving(group, view)]
 
+        def status(name: str) -> BackupStatus | None:
+            return schedule.without_future(view.get(BackupStatus, name), now)
+
         def is_due(name: str, since: dt.datetime) -> bool:
-            return schedule.attempt_at(plan, view.get(BackupStatus, name), since) <= now
+            return schedule.attempt_at(plan, status(name), since) <= now
 
         def needs_check(name: str) -> bool:
-            return schedule.check_at(plan, view.get(BackupStatus, name)) <= now
+            return schedule.check_at(plan, status(name)) <= now
 
         for group in groups:
             is_running = any((lock := self._saving.get(t.name)) and lock.locked() for t in group)

@@ -5,6 +5,8 @@ All times follow from the stored results, so a new leader makes up for what an e
 
 import datetime as dt
 
+from msgspec.structs import replace
+
 from common.model.backups import BackupPlan, BackupStatus
 from manager.specs import cron
 
@@ -16,6 +18,19 @@ _NEVER = dt.datetime(9000, 1, 1, tzinfo=dt.UTC)
 
 def next_after(plan: BackupPlan, moment: dt.datetime) -> dt.datetime:
     return cron.parse(plan.schedule).after(moment) or _NEVER
+
+
+def is_ahead(moment: dt.datetime | None, now: dt.datetime) -> bool:
+    """Whether `moment` is from a clock that was wrong."""
+    return moment is not None and moment > now + HOUR
+
+
+def without_future(status: BackupStatus | None, now: dt.datetime) -> BackupStatus | None:
+    """Return `status` without times from a wrong clock, until which nothing would be due."""
+    if status is None:
+        return None
+    times = ("made_at", "failed_at", "checked_at", "check_failed_at")
+    return replace(status, **{one: None for one in times if is_ahead(getattr(status, one), now)})
 
 
 def due_at(plan: BackupPlan, status: BackupStatus | None, since: dt.datetime) -> dt.datetime:

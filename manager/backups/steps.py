@@ -28,7 +28,7 @@ from common.model.task import Task, TaskState
 from common.protocol import backups as actions
 from common.protocol.backups import BackupResult, TaskVolume
 from common.protocol.local_volumes import VolumeReply
-from manager.backups import coverage, results, retention, versions
+from manager.backups import coverage, results, retention, schedule, versions
 from manager.backups.coverage import Target
 from manager.backups.repository import RemoteRepository
 from manager.local_volumes.prepared import Progress
@@ -181,7 +181,8 @@ class Steps:
 
         def write(tx: Tx) -> str:
             results.drop_unused(tx)
-            return results.made(tx, self._plan, REPOSITORY, at, 0, _strays(self._plan, found, at))
+            warning = _ahead(found, self._clock.now()) or _strays(self._plan, found, at)
+            return results.made(tx, self._plan, REPOSITORY, at, 0, warning)
 
         if warning := await self._store.update(write):
             self._tell(f"warning: {warning}")
@@ -352,6 +353,16 @@ def trials(view: View, group: Sequence[Target]) -> tuple[tuple[str, ...], list[s
 
 def _names(group: Sequence[Target]) -> str:
     return ", ".join(target.name for target in group)
+
+
+def _ahead(snapshots: Sequence[Snapshot], now: dt.datetime) -> str:
+    if not (found := [one for one in snapshots if schedule.is_ahead(one.made_at, now)]):
+        return ""
+    return (
+        f"version {version_of(found[0].made_at)} is dated in the future, so restores and checks "
+        "take it for the newest; if the leader's clock is right now, remove it with the kit: "
+        f"restic forget {' '.join(one.id[:8] for one in found[:100])}"
+    )
 
 
 def _strays(plan: BackupPlan, snapshots: Sequence[Snapshot], now: dt.datetime) -> str:

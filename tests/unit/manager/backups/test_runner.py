@@ -405,3 +405,17 @@ async def test_scheduled_backups_do_not_hide_that_a_volume_has_shrunk(disks, nod
         nodes.sizes["data"] = 50_000_000
     await asyncio.sleep(2 * HOUR)
     assert nodes.why() == set()
+
+
+async def test_backups_continue_after_the_clock_was_far_ahead(disks, nodes, monkeypatch):
+    await disks.create()
+    await nodes.enable()
+    with monkeypatch.context() as patch:
+        right = nodes.clock.now
+        patch.setattr(nodes.clock, "now", lambda: right() + dt.timedelta(days=365))
+        await asyncio.sleep(HOUR)
+    nodes.tasks.clear()
+    await asyncio.sleep(2 * DAY)
+    assert len(nodes.done(actions.SAVE)) == 3
+    assert len(nodes.done(actions.CHECK)) == 1
+    assert nodes.why() == {("/repository", "warning", "the last backup needs attention")}
