@@ -18,7 +18,7 @@ from common.compose.problems import Keys, Problems
 
 EXTENDS_MAX = 50  # maximum length of a chain of services that extend each other
 Tree = dict[str, Any]
-Load = Callable[[Path], Tree]  # reads another file, and returns it as `normal` does
+Load = Callable[[Path], list[Tree]]  # returns the documents of another file, as `normal` does
 
 # Keys whose value is a mapping, or a list of NAME=VALUE
 _ASSIGNMENTS = ("environment", "labels", "annotations", "sysctls")
@@ -291,7 +291,9 @@ def _extended(
         return service
     keys: Keys = ("services", name, "extends")
     own = {key: value for key, value in service.items() if key != "extends"}
-    wish = service["extends"]
+    if isinstance(service["extends"], Reset):
+        return own
+    wish = plain(service["extends"])
     wish = {"service": wish} if isinstance(wish, str) else wish
     if not isinstance(wish, dict) or not wish.get("service") or set(wish) - {"service", "file"}:
         problems.add(keys, "write the service to extend, or service: and file:")
@@ -301,7 +303,7 @@ def _extended(
         return own
     base = str(wish["service"])
     file = Path(os.path.normpath(here.parent / str(wish["file"]))) if wish.get("file") else here
-    others = services if file == here else load(file).get("services") or {}
+    others = services if file == here else _marked_services(load(file))
     if (file, base) in (*above, (here, name)):
         problems.add(keys, f"{base} extends itself, perhaps through other services")
         return own
@@ -310,6 +312,15 @@ def _extended(
         return own
     found = plain(_extended(others, base, load, file, problems, (*above, (here, name))))
     return with_marks(merged(found, own), own) if isinstance(found, dict) else own
+
+
+def _marked_services(documents: list[Tree]) -> Tree:
+    """Return the services of a file. They need their marks for what they extend themselves."""
+    services = (documents[0] if len(documents) == 1 else joined(documents)).get("services")
+    if isinstance(services, Override):
+        services = services.value
+    items = services.items() if isinstance(services, dict) else ()
+    return {name: service for name, service in items if not isinstance(service, Reset)}
 
 
 def with_marks(result: Tree, own: Tree) -> Tree:

@@ -267,7 +267,7 @@ class _Loader:
     def _whole(self, tree: Tree, file: Path, directory: Path) -> Tree:
         tree = merging.extended(
             tree,
-            lambda other: merging.joined(self._normal(other, other.parent)),
+            lambda other: self._normal(other, other.parent),
             directory / "-" if file == STDIN else file,
             self._problems,
         )

@@ -592,3 +592,23 @@ def test_labels_of_a_mount_add_to_those_of_the_volume(directory: Directory) -> N
     directory.write({"c.yaml": text})
     [mount] = directory.stack()["Services"][0]["TaskTemplate"]["ContainerSpec"]["Mounts"]
     assert set(mount["VolumeOptions"]["Labels"]) == {"a", "c", "com.docker.stack.namespace"}
+
+
+@pytest.mark.parametrize("mark", ["", "!override"])
+def test_marks_apply_within_an_extended_file(directory: Directory, mark: str) -> None:
+    base = f"""
+        services: {mark}
+          dev: {{image: a, ports: ["5432:5432"], cap_add: [A]}}
+          live: {{extends: {mark} dev, ports: !reset [], cap_add: !override [B]}}
+    """
+    directory.write({"c.yaml": "services: {a: {extends: {file: b, service: live}}}", "b": base})
+    [service] = directory.stack()["Services"]
+    assert "EndpointSpec" not in service
+    assert service["TaskTemplate"]["ContainerSpec"]["CapabilityAdd"] == ["B"]
+
+
+@pytest.mark.parametrize("base", ["", "services: [live]", "services: {live: !reset null}"])
+def test_an_extended_file_needs_the_service(directory: Directory, base: str) -> None:
+    directory.write({"c.yaml": "services: {a: {extends: {file: b, service: live}}}", "b": base})
+    with pytest.raises(Invalid, match="there is no service live in b"):
+        directory.stack()
