@@ -153,12 +153,13 @@ class _Stack:
             for key, (_, file) in secrets.items()
             if file is not None and "Driver" not in file
         }
-        variables, pulled = self._project.environment, dict[str, str]()
+        pulled: dict[str, str] = {}
         builders: dict[str, list[str]] = {}  # the services that build an image, by its full name
         for name, section in sections.items():
             if section.raw("build") is None:
                 continue
             full, image = f"{self._name}_{name}", section.text("image")
+            variables = self._project.variables(section)
             is_open = image and not is_asked(full) and name not in self._always_built
             if is_open and (
                 why := builds.why_pulled(section, variables, data, self._project.exists)

@@ -144,3 +144,9 @@ def test_the_nearest_compose_file_is_found_in_a_directory_above(directory: Direc
     found = project.load(project.Request(directory=directory.path / "p/src"), {}, Path.read_bytes)
     assert stack.with_builds(found, "s")[1]["s_a"].context == directory.path / "p"
     assert found.notes == [f"the compose file is {directory.path}/p/docker-compose.yml"]
+
+
+def test_arguments_of_an_included_build_come_from_its_env_file(directory: Directory) -> None:
+    inner = "services: {web: {build: {args: [URL]}}}"
+    directory.write({"c.yaml": "include: [w/c.yaml]", "w/c.yaml": inner, "w/.env": "URL=live"})
+    assert read(directory)[1]["s_web"].arguments == {"URL": "live"}
