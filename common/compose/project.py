@@ -4,6 +4,7 @@ Fills in variables, and resolves `extends` and `include`. The caller passes the 
 environment, and a function that reads files, so this module itself does no I/O.
 """
 
+import functools
 import os.path
 from collections.abc import Iterable, Mapping
 from pathlib import Path
@@ -81,6 +82,7 @@ def load(request: Request, outside: Mapping[str, str], read_file: ReadFile) -> P
     Invalid.
     """
     problems = Problems()
+    read_file = functools.cache(read_file)  # a pipe, such as /dev/stdin, can be read only once
     reader = _Files(read_file, request, problems)
     environment, files = outside, request.files
     if not files:  # .env can set COMPOSE_FILE

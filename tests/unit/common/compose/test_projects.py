@@ -2,6 +2,7 @@
 
 import base64
 import itertools
+import os
 
 import pytest
 import yaml
@@ -612,3 +613,14 @@ def test_an_extended_file_needs_the_service(directory: Directory, base: str) -> 
     directory.write({"c.yaml": "services: {a: {extends: {file: b, service: live}}}", "b": base})
     with pytest.raises(Invalid, match="there is no service live in b"):
         directory.stack()
+
+
+def test_services_can_share_an_env_file_that_is_a_pipe(directory: Directory) -> None:
+    reading, writing = os.pipe()
+    with open(reading, "rb"):
+        with open(writing, "wb") as pipe:
+            pipe.write(b"A=1\n")
+        text = f"services: {{a: &a {{image: a, env_file: /dev/fd/{reading}}}, b: *a}}"
+        directory.write({"c.yaml": text})
+        services = directory.stack()["Services"]
+    assert [one["TaskTemplate"]["ContainerSpec"].get("Env") for one in services] == [["A=1"]] * 2
