@@ -228,7 +228,7 @@ def _long_mount(section: Section) -> Spec:
     section.choice("consistency", _HINTS)
     mount = {
         "Type": kind,
-        "Source": section.text("source"),
+        "Source": section.deliberate_text("source") if kind == "volume" else section.text("source"),
         "Target": section.text("target"),
         "ReadOnly": section.flag("read_only"),
         "BindOptions": compact(

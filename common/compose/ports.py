@@ -63,7 +63,7 @@ def _read(item: Any, keys: Keys, problems: Problems) -> list[Port]:
 
 
 def _long_port(section: Section) -> Port:
-    address = section.text("host_ip")
+    address = section.deliberate_text("host_ip")
     found = {
         "Name": section.text("name"),
         "TargetPort": section.number("target"),

@@ -61,6 +61,13 @@ class Section:
             return ""
         return "" if value is None else str(value)
 
+    def deliberate_text(self, name: str) -> str:
+        """Like `text`, for a value that must not be empty just because a variable is not set."""
+        value = self.raw(name)
+        if value == "" and unset_variable(value):
+            self.problems.add((*self.keys, name), _why_empty(value))
+        return self.text(name)
+
     def flag(self, name: str) -> bool | None:
         """Return the flag at `name`, or None if it is missing."""
         return self.read(name, _flag)
@@ -247,7 +254,7 @@ class Section:
 
 
 def _why_empty(value: str) -> str:
-    """Return the reason why a number, size, flag or duration is empty."""
+    """Return the reason why a value that is needed is empty."""
     if isinstance(value, Filled) and value.unset:
         name = value.unset[0]
         return f"is empty, as {name} is not set: set it, or write a default, ${{{name}:-VALUE}}"

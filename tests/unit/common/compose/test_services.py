@@ -315,3 +315,18 @@ def test_network_mode_host_or_bridge_gives_a_note(directory: Directory, mode: st
         f"services.web.network_mode: is {mode}, as with compose; "
         "`docker stack deploy` would use network default"
     ]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "ports: [{target: 80, published: 80, mode: host, host_ip: '${N}'}]",
+        "volumes: [{type: volume, source: '${N}', target: /data}]",
+    ],
+)
+def test_an_unset_variable_neither_opens_a_port_nor_drops_a_volume(
+    service: Made, text: str
+) -> None:
+    with pytest.raises(Invalid, match="is empty, as N is not set"):
+        service(text)
+    assert service(text.replace("${N}", "${N:-}"))
