@@ -210,7 +210,7 @@ def merged(old: Any, new: Any, name: str = "") -> Any:
             else:
                 result[key] = merged(old.get(key), value, key) if key in old else plain(value)
         return result
-    if isinstance(old, dict | list) and new is None and name not in _REPLACED:
+    if new is None and isinstance(old, dict if name in _REPLACED else dict | list):
         return old  # a key without a value, such as `default:`, changes nothing
     if isinstance(old, list) and isinstance(new, list) and name not in _REPLACED:
         if name == "ports":

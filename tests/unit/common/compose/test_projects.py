@@ -624,3 +624,9 @@ def test_services_can_share_an_env_file_that_is_a_pipe(directory: Directory) -> 
         directory.write({"c.yaml": text})
         services = directory.stack()["Services"]
     assert [one["TaskTemplate"]["ContainerSpec"].get("Env") for one in services] == [["A=1"]] * 2
+
+
+def test_naming_a_network_called_test_again_keeps_its_settings(directory: Directory) -> None:
+    text = "services: {a: {image: a, networks: [test]}}\nnetworks: {test: {internal: true}}"
+    directory.write({"a": text, "b": "networks: {test: }"})
+    assert directory.stack("a", "b") == directory.stack("a")
