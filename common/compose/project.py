@@ -360,6 +360,7 @@ def active_services(project: Project, profiles: Iterable[str]) -> Tree:
 
     def is_active(service: Any) -> bool:
         own = service.get("profiles") if isinstance(service, dict) else None
+        own = own.replace(",", " ").split() if isinstance(own, str) else own
         return not own or "*" in wanted or any(profile in own for profile in wanted)
 
     return {name: service for name, service in services.items() if is_active(service)}

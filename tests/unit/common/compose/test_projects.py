@@ -630,3 +630,11 @@ def test_naming_a_network_called_test_again_keeps_its_settings(directory: Direct
     text = "services: {a: {image: a, networks: [test]}}\nnetworks: {test: {internal: true}}"
     directory.write({"a": text, "b": "networks: {test: }"})
     assert directory.stack("a", "b") == directory.stack("a")
+
+
+@pytest.mark.parametrize(("profile", "count"), [("prod", 1), ("nonprod", 2)])
+def test_a_single_profile_matches_as_a_whole(
+    directory: Directory, profile: str, count: int
+) -> None:
+    directory.write({"c.yaml": "services: {a: {image: a}, b: {image: b, profiles: nonprod}}"})
+    assert len(directory.stack(profiles=(profile,))["Services"]) == count
