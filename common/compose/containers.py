@@ -61,7 +61,7 @@ def container(
             "Hosts": _hosts(section),
             "DNSConfig": compact(
                 {
-                    "Nameservers": section.texts("dns"),
+                    "Nameservers": [*filter(None, section.texts("dns"))],
                     "Search": section.texts("dns_search"),
                     "Options": section.texts("dns_opt"),
                 }

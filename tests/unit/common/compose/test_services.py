@@ -330,3 +330,7 @@ def test_an_unset_variable_neither_opens_a_port_nor_drops_a_volume(
     with pytest.raises(Invalid, match="is empty, as N is not set"):
         service(text)
     assert service(text.replace("${N}", "${N:-}"))
+
+
+def test_an_empty_dns_server_is_left_out(service: Made) -> None:
+    assert at(service("dns: ${DNS:-}"), f"{_C}.DNSConfig") is None
