@@ -197,6 +197,8 @@ def _short_mount(section: Section, keys: Keys, text: str) -> Spec:
     if not source or not target:
         why = f"{str(text)!r}: write SOURCE:TARGET, or TARGET alone"
         section.problems.add(keys, why + unset_variable(text))
+    elif ":" in mode:
+        section.problems.add(keys, f"{str(text)!r}: too many colons; put commas between options")
     mount: Spec = {
         "Type": "bind" if source.startswith(("/", ".", "~")) else "volume",
         "Source": source,

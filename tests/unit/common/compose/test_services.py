@@ -334,3 +334,8 @@ def test_an_unset_variable_neither_opens_a_port_nor_drops_a_volume(
 
 def test_an_empty_dns_server_is_left_out(service: Made) -> None:
     assert at(service("dns: ${DNS:-}"), f"{_C}.DNSConfig") is None
+
+
+def test_options_of_a_mount_are_not_separated_by_colons(service: Made) -> None:
+    with pytest.raises(Invalid, match="too many colons"):
+        service("volumes: ['/a:/b:ro:z']")
