@@ -29,7 +29,7 @@ def place_with_data(
 
     The homes of its volumes are written in `tx`. Return None if nothing ties the task to a node.
     """
-    if reason := _waits_for_move(tx, service, task):
+    if reason := _waits_for_move(tx, service, task) or _waits_for_leaver(tx, service, task):
         return "", reason
     found = homes.locate_all(tx, service, task.slot, task.spec)
     tracked = sharing.tracked(tx, service, task.slot, task.spec)
@@ -57,6 +57,8 @@ def second_writer_at(view: View, task: Task, node_id: str) -> str:
     service = view.get(Service, task.service_id)
     if service is None or not local_volumes.has_local_data(task.spec):
         return ""
+    if reason := _waits_for_leaver(view, service, task):
+        return reason
     writer = homes.second_writer(view, service, task).get(node_id)
     return homes.second_writer_reason(*writer) if writer is not None else ""
 
@@ -264,6 +266,26 @@ def _waits_for_move(view: View, service: Service, task: Task) -> str:
             at = location.node_id if location is not None else ""
             if other.id == service.id or at in (move.source, move.destination):
                 return move.waiting_reason
+    return ""
+
+
+def _waits_for_leaver(view: View, service: Service, task: Task) -> str:
+    """Return the reason for waiting, if a removed service still runs the program of `task`.
+
+    This is for volumes with options or a driver. Their files may be the same on all nodes, but a
+    node holds a new task back only for its own stopping ones.
+    """
+    for volume in local_volumes.volumes_of(service, task.slot, task.spec):
+        name = volume.name
+        is_local = volume.is_plain and not records.is_elsewhere(records.get(view, name))
+        if is_local or volume.scope in (Scope.NODE, Scope.TASK):
+            continue
+        removed = (one for one in users.services_of(view, name, removed=True) if one.pending_delete)
+        for other in users.twins_of(name, service, removed):
+            for old in users.tasks_with(view, other, name):
+                node = view.get(Node, old.node_id) if old.status.state.on_node else None
+                if node is not None and node.status.state is not NodeState.DOWN:
+                    return f"waits until service {other.spec.name} has stopped using volume {name}"
     return ""
 
 

@@ -1,12 +1,14 @@
 """Tests two services that write to the same files: one waits, or both are warned, or neither."""
 
 import pytest
+from msgspec.structs import replace
 
 from common.model.extension_labels import STACK, VOLUMES
 from common.model.mounts import Mount, VolumeOptions
-from common.model.node import Availability
+from common.model.node import Availability, NodeState
 from common.model.service import Service
 from common.model.task import ContainerSpec
+from tests.unit.manager.api.test_service_warnings import ON_A_SERVER
 from tests.unit.manager.local_volumes.disks import Disks
 from tests.unit.manager.local_volumes.test_earlier_homes import as_earlier_release, work_as
 from tests.unit.manager.local_volumes.test_lost_data import warnings
@@ -146,3 +148,20 @@ async def test_a_waiting_global_task_reserves_nothing(disks: Disks) -> None:
     web = await disks.world.create("web", cpus=3, **here)
     await disks.rest()
     assert (disks.where(new), disks.where(web)) == ([], ["n2"])
+
+
+@pytest.mark.parametrize("is_global", [False, True])
+@pytest.mark.parametrize("end", ["stops", "node is down"])
+async def test_a_renamed_server_on_nfs_starts_after_the_old_one(disks, is_global, end) -> None:
+    nfs = replace(VOLUME, mounts=(replace(VOLUME.mounts[0], volume_options=ON_A_SERVER),))
+    old, _, _ = await start(disks, (SAME, nfs, app()))
+    disks.world.agents.stops_s = 80 if end == "stops" else None
+    await disks.world.services.remove(old.id)
+    more = {"global_": is_global, "constraints": ["node.id==n1"]}
+    new = await disks.world.create("renamed", container_spec=nfs, **more)
+    await disks.rest()
+    assert disks.where(new) == []
+    assert "until service old has stopped" in disks.world.tasks(new.id)[0].status.err
+    await (disks.rest() if end == "stops" else disks.node("n2", state=NodeState.DOWN))
+    await disks.rest()
+    assert disks.where(new) == ["n1"]
