@@ -16,6 +16,7 @@ from common.ids import Ids
 from common.model import task_template
 from common.model.base import Model
 from common.model.deployment import Deployment
+from common.model.extension_labels import STACK
 from common.model.secret import (
     CONFIG_BYTES_MAX,
     SECRET_BYTES_MAX,
@@ -150,10 +151,12 @@ class SecretsAndConfigs(Generic[K, S]):
                 raise Invalid(
                     f"Name = {spec.name[:80]!r}: all versions have the same name; leave it out"
                 )
+            # Without this label, the stack's next deployment would be refused.
+            stack = {key: value for key, value in old.spec.labels.items() if key == STACK}
             full = replace(
                 spec,
                 name=old.spec.name,
-                labels=spec.labels or old.spec.labels,
+                labels=stack | (spec.labels or old.spec.labels),
                 templating=spec.templating or old.spec.templating,
             )
             self.check(full)

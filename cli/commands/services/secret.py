@@ -70,7 +70,11 @@ def _update(kind: str) -> click.Command:
         "step by step. Old versions are kept as long as a service may need them for a rollback.",
     )
     @click.option(
-        "-l", "--label", multiple=True, metavar="NAME=VALUE", help="Replace all labels by these."
+        "-l",
+        "--label",
+        multiple=True,
+        metavar="NAME=VALUE",
+        help="Replace all labels by these, except that of its stack.",
     )
     @click.option(
         "--template-driver",

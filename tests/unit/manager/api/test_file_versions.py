@@ -194,3 +194,10 @@ async def test_renewing_a_secret_again_continues_only_its_own_paused_update(
     after = world.api.services.get("web")
     assert bool(renewed.services) == (after.update_status is None) == (not image)
     assert (after.spec, after.previous_spec) == (web.spec, web.previous_spec)
+
+
+async def test_a_secret_with_new_labels_stays_in_its_stack(world: World) -> None:
+    stack = StackSpec(name="shop", secrets=(KEY,))
+    await world.api.stacks.deploy(stack)
+    await world.api.secrets.renew("key", SecretSpec(data=b"opal", labels={"year": "2027"}))
+    assert [part.action for part in await world.api.stacks.deploy(stack)] == ["update"]
