@@ -1,6 +1,9 @@
 """Explains what the homes of local volumes mean for a service, with remedies that lose no data."""
 
+import contextlib
+
 from common.disk.reserve import DISK_FULL, MANAGER_PAUSED
+from common.errors import Conflict
 from common.model import extension_labels
 from common.model.caller import restricted_caller
 from common.model.node import GONE, Availability, Node, NodeState
@@ -8,6 +11,7 @@ from common.model.remedy import OR, Remedy, Words, command, joined
 from common.model.service import Service
 from common.model.task import Task, TaskSpec
 from common.model.volume import VolumeCopy, is_path
+from common.protocol.local_volumes import LocalVolume
 from manager.diagnosis.advice import update
 from manager.specs import constraint, extensions, local_volumes
 from manager.specs.backup_names import backup_name
@@ -20,6 +24,7 @@ from manager.volume_rules import hazards, homes, nodes, records, sharing, users
 from manager.volume_rules.hazards import SHOWN_MAX, Finding
 from manager.volume_rules.homes import Location
 from manager.volume_rules.nodes import name_of, obstacle
+from manager.volume_rules.old_copies import OldCopies
 
 _OF_DISKS = (DISK_FULL, MANAGER_PAUSED)
 
@@ -157,17 +162,26 @@ def _undoings(view: View, volume: str) -> list[Remedy]:
         if not is_path(at.volume)
     ]
 
-    def has(node_id: str, name: str) -> bool:
+    def copies_on(node_id: str, name: str) -> list[str]:
         found = (records.get(view, name), *records.set_aside(view, name))
-        return any(c.node_id == node_id for one in found for c in records.existing(one))
+        return [one.id for one in found for c in records.existing(one) if c.node_id == node_id]
+
+    def way(old: str, at: VolumeCopy) -> Remedy:
+        volumes, named = list(dict.fromkeys((volume, *needed))), [old]
+        there = (LocalVolume(name=n) for name in volumes for n in copies_on(at.node_id, name))
+        with contextlib.suppress(Conflict):  # set-home lists the choices
+            chosen = OldCopies(at.hostname, there).choose(volumes, named)
+            named = [copy for name, copy in chosen.items() if copy and copy != name]
+        go_back = hazards.set_home(view, volume, at.node_id, *named)
+        use = f"use the earlier files in {', '.join(named)} on {at.hostname}: "
+        return use + hazards.unhindered(view, volume, go_back)
 
     return [
-        f"use the earlier files in {old.id} on {copy.hostname}: "
-        + hazards.unhindered(view, volume, hazards.set_home(view, volume, copy.node_id, old.id))
+        way(old.id, copy)
         for old in reversed(records.set_aside(view, volume))
         for copy in (records.existing(old) if ".restored-" not in old.id else ())
         if not obstacle(view, copy.node_id, TaskSpec())
-        if all(has(copy.node_id, name) for name in needed)
+        if all(copies_on(copy.node_id, name) for name in needed)
     ][:SHOWN_MAX]
 
 

@@ -78,6 +78,7 @@ class Returns:
         others = (other.name for other in load.volumes if move_plan.can_go(other))
         names = [volume, *(n for n in others if _has_files(view, n, old) or there.of(n))]
         chosen = _complete(there.choose(names, copies), old, new)
+        there.check_named(chosen, copies)
         move_plan.check_node(new, is_new=True)
         for name, copy in chosen.items():
             move_plan.check_services(view, move_plan.services_of(view, name, old), name, old)

@@ -144,19 +144,20 @@ def can_be_home(view: View, volume: str, node_id: str) -> bool:
     )
 
 
-def set_home(view: View, volume: str, node_id: str, copy: str = "") -> Remedy:
-    """Return the commands that give `volume` the files on a node, or those set aside as `copy`."""
+def set_home(view: View, volume: str, node_id: str, *copies: str) -> Remedy:
+    """Return the commands that give `volume` the files on a node, or its `copies` there."""
     steps, record = [] if earlier_homes.are_stored(view) else [_FINISH], records.get(view, volume)
     node = view.get(Node, node_id)
     for service in users.services_of(view, volume):
         unmet = nodes.unmet(node, service.spec.task_template) if node is not None else []
-        if copy:  # the undo of a move changes a constraint that followed it
+        if copies:  # the undo of a move changes a constraint that followed it
             unmet = [text for text in unmet if not _PIN.match(text)]
         if unmet and sharing.of(view, service, record) is not Sharing.EACH:
             flags = (word for text in unmet for word in ("--constraint-rm", text))
             steps.append(command("service", "update", "--detach", *flags, service.spec.name))
-    flag, to = ("--copy", copy) if copy else (), nodes.to_type(view, node_id)
-    return joined("; ", (*steps, command("volume", "set-home", *flag, volume, to)))
+    named = [word for copy in copies for word in ("--copy", copy)]
+    to = nodes.to_type(view, node_id)
+    return joined("; ", (*steps, command("volume", "set-home", *named, volume, to)))
 
 
 def _of_files(view: View, service: Service, record: VolumeRecord) -> Iterator[Finding]:

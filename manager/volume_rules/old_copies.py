@@ -2,7 +2,7 @@
 
 import datetime as dt
 import re
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from common.errors import Conflict, Invalid, NotFound
 from common.model.volume import origin_of
@@ -57,6 +57,15 @@ class OldCopies:
                 chosen[volume] = self._beside(first, chosen[first] or first, volume)
         return {volume: chosen[volume] for volume in volumes}
 
+    def check_named(self, chosen: Mapping[str, str], named: Collection[str]) -> None:
+        """Raise Conflict if a copy that the user has not `named` would replace a volume's files.
+
+        Volumes can be restored one by one, so equal endings do not prove the same moment.
+        """
+        for volume, copy in chosen.items():
+            if self.has(volume) and copy not in (volume, *named):
+                raise self._several(volume, [copy], "to use")
+
     def _beside(self, first: str, copy: str, volume: str) -> str | None:
         """Return the copy of `volume` that was set aside together with `copy` of `first`."""
         suffix = copy.removeprefix(first)
@@ -80,9 +89,10 @@ class OldCopies:
         return next(iter(copies), None)
 
     def _several(self, volume: str, copies: Sequence[str], purpose: str) -> Conflict:
+        present = f"\n  --copy {volume}  (keeps its present files)" if self.has(volume) else ""
         return Conflict(
             f"it is not clear which files of volume {volume} {purpose}; "
-            f"add one of these:{self._listed(copies)}"
+            f"add one of these:{present}{self._listed(copies)}"
         )
 
     def _unknown(self, name: str, volume: str) -> NotFound:

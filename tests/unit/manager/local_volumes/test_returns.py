@@ -267,3 +267,18 @@ async def test_the_undo_of_one_volume_leaves_an_earlier_restore_of_another(
     await restore("media")
     await undo(disks, await restore("data"))
     assert {*disks.on["n1"]} == {"data", "data.before-undo", "media", "media.before-restore"}
+
+
+async def test_files_of_another_volume_are_replaced_only_by_a_named_copy(disks: Disks) -> None:
+    db = await with_backups(disks, "data", "media", constraints=["node.hostname==n1"])
+    await disks.restore()
+    before = dict(disks.on["n1"])
+    with pytest.raises(ShoalError, match=r"--copy media  .*\n  --copy media\.before-restore"):
+        await set_home(disks, "data", "n1", "data.before-restore")
+    assert disks.on["n1"] == before
+    await disks.node("n1", state=NodeState.DOWN)
+    del disks.on["n1"]["data"]
+    await disks.node("n1", state=NodeState.READY)
+    assert "--copy data.before-restore --copy media.before-restore data n1" in disks.why(db)
+    await set_home(disks, "data", "n1", "data.before-restore", "media")
+    assert {*disks.on["n1"]} == {"data", "media", "media.before-restore"}
