@@ -331,7 +331,7 @@ class NodeSet:
         entry = self._entries[task_id]
         info = self._infos[entry.node_id]
         info.hold(entry.need, -1)
-        has_room = info.has_room(need.amount)
+        has_room = info.has_room(need.amount) and info.ports.keys().isdisjoint(need.ports)
         info.hold(entry.need, 1)
         return has_room
 

@@ -7,7 +7,7 @@ from typing import Protocol
 
 from common.model.task import Task
 from manager.scheduler.affinity import Rule
-from manager.scheduler.filters import PORTS_TAKEN, explain, filters, passes
+from manager.scheduler.filters import PORTS_TAKEN, Need, explain, filters, passes
 from manager.scheduler.node_order_cache import NodeOrderCache, OrderKey, SortedNodes
 from manager.scheduler.nodeinfo import NodeInfo, SpecKey, spec_key
 from manager.scheduler.nodeset import NodeSet
@@ -19,6 +19,8 @@ from manager.store.view import View
 # these nodes are searched. The usual search starts with the emptiest nodes of the cluster, which
 # may be elsewhere. With placement preferences, all nodes are searched, to count their tasks.
 NEAR_MAX = 256
+
+_HELD_BY_TASKS = (Need.RESOURCES, Need.HOST_PORTS, Need.MAX_REPLICAS, Need.VOLUMES)
 
 
 def place(
@@ -239,15 +241,21 @@ def check(nodes: NodeSet, task: Task) -> str:
 
 
 def is_crowded_out(view: View, nodes: NodeSet, task: Task) -> bool:
-    """Whether `task` would still lack resources if the task that it replaces were stopped."""
-    slot, need = (
-        view.find(Task, slot=(task.service_id, task.slot or task.node_id)),
-        nodes.demand(task),
-    )
-    old = [one.id for one in slot if one.desired_state.to_run and nodes.has_task(one.id)]
-    if not old or any(nodes.has_room_without(id, need) for id in old):
+    """Whether `task` would still find no node if the task that it replaces were stopped."""
+    slot = view.find(Task, slot=(task.service_id, task.slot or task.node_id))
+    old = [one for one in slot if one.desired_state.to_run and nodes.has_task(one.id)]
+    if not old:
         return False
+    need = nodes.demand(task)
+    rules = () if task.node_id else nodes.placing(task.service_id).must
+    own = [rule for rule in rules if rule.service_id == task.service_id]
+    asked = filters(task, need, nodes, (rule for rule in rules if rule not in own))
+    lasting = [each for each in asked if each.need not in _HELD_BY_TASKS]
+    for one in old:
+        info = nodes.get(one.node_id)
+        if info is not None and passes(lasting, info) and nodes.has_room_without(one.id, need):
+            return False
     # With a cluster volume or a zone, the old task may also keep the new one from other nodes.
-    rules = nodes.placing(task.service_id).must
-    blocks_others = mounts(task.spec) or any(rule.apart and rule.label for rule in rules)
-    return not (blocks_others and any(info.has_room(need.amount) for info in nodes.ready()))
+    blocks_others = mounts(task.spec) or any(rule.label or not rule.apart for rule in own)
+    elsewhere = [each for each in asked if each.need is not Need.VOLUMES]
+    return not (blocks_others and any(passes(elsewhere, info) for info in nodes.ready()))

@@ -365,7 +365,7 @@ class Scheduler:
         If the reason has changed, write it to the task's status.
         """
         self._stuck[task.id] = None
-        lacks_room = "insufficient resources" in reason and not lack_something(reason)
+        lacks_room = reason.startswith("no suitable node") and not lack_something(reason)
         if lacks_room and is_crowded_out(tx, self._nodes, task):
             reason += CROWDED_OUT
         if task.status.err != reason:

@@ -11,7 +11,7 @@ from common.ids import Ids
 from common.model.mounts import DriverConfig, Mount, VolumeOptions
 from common.model.network import Network
 from common.model.node import Availability, Node
-from common.model.service import ReplicatedService, ServiceMode, UpdateConfig
+from common.model.service import EndpointSpec, ReplicatedService, ServiceMode, UpdateConfig
 from common.model.task import (
     ContainerSpec,
     Placement,
@@ -267,3 +267,27 @@ async def test_stop_first_keeps_the_old_task_if_no_node_is_near_another_service(
     await full_world.update(web, image="web:2", task=task)
     await full_world.state(web, "paused" if near == "db" else "completed")
     assert full_world.images(web) == [image]
+
+
+@pytest.mark.parametrize("cause", ["port", "apart", "paused"])
+async def test_stop_first_keeps_the_old_task_if_its_node_would_still_refuse_the_new_one(
+    full_world: World, cause: str
+) -> None:
+    port = PortConfig(target_port=80, published_port=8080, publish_mode="host")
+    web = await full_world.create()
+    await full_world.all_running(web, 1)
+    home = full_world.tasks(web.id)[0].node_id
+    count = 3
+    if cause == "paused":
+        await full_world.node(home, availability=Availability.PAUSE)
+        count = 2
+    other = await full_world.create("other", replicas=count, ports=[port])
+    await full_world.all_running(other, count)
+    if cause == "apart":
+        await full_world.update(web, image="web:2", labels={"shoal.apart": "other"})
+    else:
+        await full_world.update(web, image="web:2", endpoint_spec=EndpointSpec(ports=(port,)))
+    await asyncio.sleep(20)
+    assert full_world.images(web) == ["web:1"]
+    await full_world.services.remove(other.id)
+    await full_world.all_running(web, 1, "web:2")
