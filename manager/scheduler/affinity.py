@@ -201,6 +201,12 @@ class ZoneCounts:
         for label, counts in self._tasks.get(service_id, {}).items():
             self._count(counts, label, zone_of(label, node), change)
 
+    def suppose(self, service_id: str, label: str, node: Node, change: int) -> None:
+        """Change the count for one label, which the caller will undo. No task arrives by that."""
+        arrivals = self.arrivals
+        self._count(self._tasks[service_id][label], label, zone_of(label, node), change)
+        self.arrivals = arrivals
+
     def move(self, old: Node | None, new: Node | None, tasks: Mapping[str, int]) -> None:
         """Update the counts after a node was added, was removed, or has new labels.
 

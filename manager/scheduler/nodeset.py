@@ -268,7 +268,7 @@ class NodeSet:
         """Rank nodes without the tasks that are being replaced, while new ones are placed.
 
         `successors` maps ids of old tasks to those of the new ones. An old task runs until the new
-        one is prepared, so it still counts for all filters. If it counted for the spread, too, its
+        one is prepared, so it still counts for all requirements. If it counted for the spread, its
         node would be left empty. Earlier replacements that are still under way are included.
         """
         earlier = self._successors.pop(service_id, {})
@@ -279,11 +279,19 @@ class NodeSet:
         for rule in (*placing.must, *placing.should):
             self.tasks_by_zone(rule)  # the first count of a zone needs the true numbers
         infos = [self._infos[self._entries[old].node_id] for old in pairs]
+        # A preference to stay apart from itself is a spread, too, unless another rule shares the
+        # count of its zones.
+        own = [rule for rule in (*placing.must, *placing.should) if rule.service_id == service_id]
+        shared = {rule.label for rule in own if rule in placing.must or not rule.apart}
+        labels = sorted({rule.label for rule in own} - shared)
 
         def count(sign: int) -> None:
             for info in infos:
                 info.count_active(service_id, sign)
                 info.replaced -= sign
+                if info.node is not None:
+                    for label in labels:
+                        self._census.suppose(service_id, label, info.node, sign)
                 self._touch(info.id)
 
         count(-1)

@@ -34,3 +34,17 @@ async def test_an_update_keeps_the_spread_over_zones(full_world: World) -> None:
     await full_world.update(web, image="web:2")
     await full_world.state(web, "completed")
     assert {zones[task.node_id] for task in running(full_world.tasks(web.id))} == {"a", "b"}
+
+
+@pytest.mark.parametrize("order", ["stop-first", "start-first"])
+async def test_an_update_keeps_tasks_that_prefer_it_apart(full_world: World, order: str) -> None:
+    zones = {"n1": "a", "n2": "a", "n3": "b"}
+    for id, zone in zones.items():
+        await full_world.node(id, labels={"zone": zone})
+    await full_world.all_running(await full_world.create("db", constraints=["node.id==n3"]), 1)
+    labels = {"shoal.apart.preferred": "web:node.labels.zone"}
+    web = await full_world.create(replicas=2, labels=labels, update=UpdateConfig(order=order))
+    await full_world.all_running(web, 2)
+    await full_world.update(web, image="web:2")
+    await full_world.state(web, "completed")
+    assert {zones[task.node_id] for task in running(full_world.tasks(web.id))} == {"a", "b"}
