@@ -55,7 +55,7 @@ def waiting(view: View, service: Service, task: Task) -> Finding | None:
             return Finding(text, _choose(view, service, location, in_the_way), tuple(sizes))
     if len({location.node_id for location in known}) > 1:
         return Finding(text, _bring_together(view, service, known))
-    if known and is_path(known[0].volume) and not nodes.fits(view, known[0].node_id, task.spec):
+    if known and is_path(known[0].volume) and nodes.is_sent_away(view, known[0].node_id, task):
         return None  # a new constraint has sent it elsewhere
     if known and not obstacle(view, known[0].node_id, task.spec):
         # If the home lacks something else, `placement_advice.py` finds that.

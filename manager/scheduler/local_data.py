@@ -17,7 +17,7 @@ from manager.specs.unfit_nodes import lack_something
 from manager.store.view import Tx, View
 from manager.volume_rules import changes, homes, records, sharing, users
 from manager.volume_rules.homes import Location
-from manager.volume_rules.nodes import fits, obstacle, was_on_node
+from manager.volume_rules.nodes import fits, is_sent_away, obstacle, was_on_node
 
 SHARERS_MAX = 100  # of the services that are connected by volumes, only so many are considered
 
@@ -127,9 +127,8 @@ def _may_leave(
 ) -> bool:
     """Whether `task` may run away from its home, which cannot take it now for `reason`."""
     ids = {location.node_id for location in found if location.node_id}
-    # No command moves a directory, so a new constraint is how the user says where it is.
     are_paths = all(is_path(at.volume) for at in found if at.node_id or at.doubt)
-    if are_paths and not all(fits(view, id, task.spec) for id in ids):
+    if are_paths and any(is_sent_away(view, id, task) for id in ids):
         return True
     if sharing.policy(view, service) == HOME:
         return False

@@ -63,6 +63,23 @@ def fits(view: View, node_id: str, spec: TaskSpec) -> bool:
     return node is None or constraint.fits(constraints(spec), node)
 
 
+def is_sent_away(view: View, node_id: str, task: Task) -> bool:
+    """Whether the user has told `task` to leave the directories that it has on a node.
+
+    No command moves a directory, so a new constraint or node label is how the user says where it
+    is. A new role of the node says nothing about files.
+    """
+    node = view.get(Node, node_id)
+    if node is None:
+        return False
+    earlier = view.find(Task, slot=(task.service_id, task.slot))
+    once_met = {text for one in earlier if one.node_id == node_id for text in constraints(one.spec)}
+    return any(
+        text not in once_met or not text.strip().lower().startswith("node.role")
+        for text in unmet(node, task.spec)
+    )
+
+
 def obstacle(view: View, node_id: str, spec: TaskSpec) -> str:
     """Return why a node takes no task with `spec`, such as "is down"; "" if it may take one."""
     node = view.get(Node, node_id)

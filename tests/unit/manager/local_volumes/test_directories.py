@@ -1,8 +1,11 @@
 """Tests what users are told when a service and the directory of its bind mount are parted."""
 
+from msgspec.structs import replace
+
 from common.model.mounts import Mount
+from common.model.node import Node, Role
 from manager.backups.coverage import uncovered
-from tests.unit.manager.local_volumes.disks import Disks, other
+from tests.unit.manager.local_volumes.disks import NODES, Disks, other
 from tests.unit.manager.local_volumes.test_ordinary_stacks import CERTS, start_with
 
 
@@ -25,3 +28,32 @@ async def test_a_directory_for_each_slot_is_named_as_without_a_backup(disks: Dis
     mount = Mount(type="bind", source="/srv/db-{{.Task.Slot}}", target="/data")
     await start_with(disks, "db", mount)
     assert [gap.name for gap in uncovered(disks.world.store.view())] == [mount.source]
+
+
+async def set_role(disks: Disks, role: Role, *ids: str) -> None:
+    for node in disks.world.store.view().find(Node):
+        if node.id in ids:
+            await disks.world.put(replace(node, role=role, spec=replace(node.spec, role=role)))
+    await disks.rest()
+
+
+async def test_a_service_waits_for_its_directory_on_a_demoted_node(disks: Disks) -> None:
+    await set_role(disks, Role.MANAGER, *NODES)
+    db = await start_with(disks, "db", CERTS, constraints=["node.role==manager"])
+    [home] = disks.where(db)
+    await set_role(disks, Role.WORKER, home)
+    assert disks.where(db) == []
+    assert f"waits for {home}, which does not meet" in disks.why(db)
+    await disks.update(db)
+    assert disks.where(db) == []
+    await disks.update(db, constraints=[f"node.id=={other(home)}"])
+    assert disks.where(db) == [other(home)]
+
+
+async def test_a_new_constraint_for_a_role_leads_away_from_a_directory(disks: Disks) -> None:
+    await set_role(disks, Role.WORKER, *NODES)
+    db = await start_with(disks, "db", CERTS)
+    [home] = disks.where(db)
+    await set_role(disks, Role.MANAGER, other(home))
+    await disks.update(db, constraints=["node.role==manager"])
+    assert disks.where(db) == [other(home)]
