@@ -367,8 +367,8 @@ def _lets_old_stop(old: Task, task: Task) -> bool:
     """
     if task.desired_state is not TaskState.READY:
         return False
-    if task.status.state is TaskState.PENDING:
-        return bool(task.status.err) and not old.status.err
+    if not task.status.state.has_node:
+        return task.status.err not in ("", old.status.err)
     return task.status.state is TaskState.READY and old.status.state is not TaskState.READY
 
 

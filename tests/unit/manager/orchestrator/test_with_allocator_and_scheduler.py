@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from common.ids import Ids
 from common.model.mounts import DriverConfig, Mount, VolumeOptions
 from common.model.network import Network
-from common.model.node import Availability, Node
+from common.model.node import Availability, Node, NodeState
 from common.model.service import EndpointSpec, ReplicatedService, ServiceMode, UpdateConfig
 from common.model.task import (
     ContainerSpec,
@@ -253,6 +253,7 @@ async def test_stop_first_keeps_the_old_task_while_others_leave_no_room_for_the_
     await asyncio.sleep(60)
     assert full_world.images(web) == ["web:1"]
     await full_world.services.remove(other.id)
+    await full_world.state(web, "completed")
     await full_world.all_running(web, 1, "web:2")
 
 
