@@ -57,7 +57,7 @@ from manager.volume_rules.homes import WAITS
 # A new task that is not running after this time usually counts as failed (see `_is_overdue`). The
 # time is longer if the service has a long stop grace period.
 PROGRESS_LIMIT = dt.timedelta(minutes=10)
-# If a new task has no node after this time, the update assumes that there is no node for it.
+# If a new task has no node after this time, the update's status is given the reason.
 REASON_AFTER = dt.timedelta(seconds=1)
 
 _ENDED_EARLY = "rebalancing ended early"
@@ -256,19 +256,19 @@ def _close_surplus(context: ServiceContext, task_plan: TaskPlan) -> None:
             continue
         best = max(clean, key=lambda task: (task.status.state, task.created_at, task.id))
         replaces = best.status.state is TaskState.RUNNING or (
-            stop_first and _is_prepared(context, task_plan, best)
+            stop_first and _is_prepared(context, best)
         )
         for task in slot.active if replaces else clean:
             if task is not best:
                 task_plan.desire(task, TaskState.SHUTDOWN)
 
 
-def _is_prepared(context: ServiceContext, task_plan: TaskPlan, task: Task) -> bool:
+def _is_prepared(context: ServiceContext, task: Task) -> bool:
     """Whether `task` can continue only after the old task of its slot has stopped.
 
     This is the case if a node has prepared `task`. It is also the case if no node was found for
-    `task`, because the old task may be using the resources. If the scheduler may still be searching
-    for a node, another pass is requested.
+    `task`, because the old task may be using the resources. Only its error shows this, not its age:
+    a new leader places nothing while it waits for the nodes.
     """
     if not is_unassigned(task):
         return TaskState.READY <= task.status.state <= TaskState.RUNNING
@@ -276,14 +276,9 @@ def _is_prepared(context: ServiceContext, task_plan: TaskPlan, task: Task) -> bo
     # node a plugin or a right.
     if task.waits_for or task.status.err.startswith(WAITS):
         return False
-    if lack_something(task.status.err, context.service.spec) or task.status.err.endswith(
-        CROWDED_OUT
-    ):
-        return False
-    if task.status.err or (soon := deadline(context.now, task.created_at, REASON_AFTER)) is None:
-        return True
-    task_plan.wake(soon)
-    return False
+    error = task.status.err
+    is_futile = lack_something(error, context.service.spec) or error.endswith(CROWDED_OUT)
+    return bool(error) and not is_futile
 
 
 def _needs_update(context: ServiceContext, slot: Slot) -> bool:

@@ -434,7 +434,7 @@ async def test_an_update_is_paused_if_its_new_task_finds_no_node_in_10_minutes(
     assert 600 <= world.now - began < 605
     assert paused.update_status is not None
     assert "did not run within 10 minutes" in paused.update_status.message
-    assert world.images(web) == ["web:1"] * 2
+    assert world.images(web) == ["web:1"] * 3
 
 
 @pytest.mark.parametrize("replicas", [2, 300])

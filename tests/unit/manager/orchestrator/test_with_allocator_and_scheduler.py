@@ -292,3 +292,21 @@ async def test_stop_first_keeps_the_old_task_if_its_node_would_still_refuse_the_
     assert full_world.images(web) == ["web:1"]
     await full_world.services.remove(other.id)
     await full_world.all_running(web, 1, "web:2")
+
+
+async def test_stop_first_keeps_the_old_task_while_a_new_leader_waits_for_nodes(
+    full_world: World,
+) -> None:
+    web = await full_world.create()
+    await full_world.all_running(web, 1)
+    full_world.agents.fails["web:2"] = TaskState.REJECTED
+    full_world.agents.fails_in_preparation = True
+    await full_world.update(web, image="web:2")
+    await full_world.state(web, "paused")
+    await full_world.leader.kill()
+    for id in ("n1", "n2", "n3"):
+        await full_world.node(id, state=NodeState.UNKNOWN)
+    await asyncio.sleep(10)
+    full_world.leader.start()
+    await asyncio.sleep(30)
+    assert full_world.images(web) == ["web:1"]
