@@ -272,6 +272,8 @@ def _is_prepared(context: ServiceContext, task: Task) -> bool:
     """
     if not is_unassigned(task):
         return TaskState.READY <= task.status.state <= TaskState.RUNNING
+    if is_paused(context.service):
+        return False  # a task that works does not make room for a spec that has failed
     # Stopping the old task does not make the home of its volumes take the new one, and gives no
     # node a plugin or a right.
     if task.waits_for or task.status.err.startswith(WAITS):

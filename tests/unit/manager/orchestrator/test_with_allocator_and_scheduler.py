@@ -310,3 +310,20 @@ async def test_stop_first_keeps_the_old_task_while_a_new_leader_waits_for_nodes(
     full_world.leader.start()
     await asyncio.sleep(30)
     assert full_world.images(web) == ["web:1"]
+
+
+async def test_a_paused_update_stops_no_old_task_to_make_room(full_world: World) -> None:
+    web = await full_world.create(constraints=["node.id!=n3"], memory=6 * build.GIB)
+    await full_world.all_running(web, 1)
+    full_world.agents.fails["web:2"] = TaskState.REJECTED
+    full_world.agents.fails_in_preparation = True
+    await full_world.update(web, image="web:2")
+    await full_world.state(web, "paused")
+    await asyncio.sleep(1)
+    [spare] = {"n1", "n2"} - {task.node_id for task in running(full_world.tasks())}
+    await full_world.node(spare, state=NodeState.DOWN)
+    await asyncio.sleep(30)
+    assert full_world.images(web) == ["web:1"]
+    full_world.agents.fails.clear()
+    await full_world.update(web)
+    await full_world.all_running(web, 1, "web:2")
