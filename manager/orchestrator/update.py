@@ -23,6 +23,7 @@ Only the leader that saw a task end knows how long the task had run. A later lea
 task began to run as late as `_overdue_at` allows.
 """
 
+import dataclasses
 import datetime as dt
 from collections.abc import Callable, Iterable, Iterator
 
@@ -224,6 +225,7 @@ def advance(
     waiting = [slot for slot in slots if _needs_update(context, slot)]
     if waiting and not is_under_way(service):
         service = _start(context, waiting)
+        context = dataclasses.replace(context, service=service)
     if not is_under_way(service):
         return service
     since = _started(service)
@@ -330,8 +332,8 @@ def _is_busy(context: ServiceContext, task_plan: TaskPlan, slot: Slot, since: dt
         return True
     if not _took_place(slot, task):
         return False
-    # A task from before the update never counts as failed, so its time may have passed.
-    if (overdue_at := _overdue_at(task)) > context.now:
+    # A task that waits for another service never counts as failed, so its time may have passed.
+    if (overdue_at := _overdue_at(task, since)) > context.now:
         task_plan.wake(overdue_at)
     return True
 
@@ -396,9 +398,11 @@ def _failure(context: ServiceContext, slot: Slot) -> Task | None:
     since = _started(context.service)
     monitor = _rules(context.service).monitor
     for task in reversed(slot.tasks):
-        if task.created_at < since or _dirty(context, task):
+        # The update also waits for an earlier task that is still starting, so that can be overdue.
+        is_earlier = task.created_at < since and task.status.state >= TaskState.RUNNING
+        if is_earlier or _dirty(context, task):
             continue
-        ran = context.ran.get(task.id, task.status.timestamp - _overdue_at(task))
+        ran = context.ran.get(task.id, task.status.timestamp - _overdue_at(task, since))
         if has_exited(task) and ran <= monitor and not _is_done(context.service, task):
             return task
         if _is_overdue(context, slot, task):
@@ -429,13 +433,16 @@ def _is_overdue(context: ServiceContext, slot: Slot, task: Task) -> bool:
         and task.status.state < TaskState.RUNNING
         and not task.waits_for
         and _took_place(slot, task)
-        and (_overdue_at(task) <= context.now or task.status.message == port_wait.OVERDUE)
+        and (
+            _overdue_at(task, _started(context.service)) <= context.now
+            or task.status.message == port_wait.OVERDUE
+        )
     )
 
 
-def _overdue_at(task: Task) -> dt.datetime:
-    """Return the time at which `task` has to be running. A restart delay does not count."""
-    return (task.start_after or task.created_at) + _progress_limit(task)
+def _overdue_at(task: Task, since: dt.datetime) -> dt.datetime:
+    """Return when `task` has to run, in an update begun at `since`. A restart delay is added."""
+    return max(task.start_after or task.created_at, since) + _progress_limit(task)
 
 
 def _progress_limit(task: Task) -> dt.timedelta:

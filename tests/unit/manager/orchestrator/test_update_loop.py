@@ -535,3 +535,14 @@ async def test_a_spec_that_was_rolled_back_can_be_deployed_again(world: World, o
     await world.update(web, image="web:2")
     await world.state(web, "completed")
     await world.all_running(web, 2, "web:2")
+
+
+@pytest.mark.parametrize("hangs", [False, True])
+async def test_repeating_a_failed_update_stops_no_further_task(world: World, hangs: bool) -> None:
+    web = await create_running(world, 2, FAST)
+    world.agents.fails["web:2"] = TaskState.FAILED
+    world.agents.starts_s = 10_000 if hangs else 0.1
+    for _ in range(2):
+        await world.update(web, image="web:2")
+        await world.state(web, "paused")
+        assert world.images(web) == ["web:1"]
