@@ -330,7 +330,7 @@ def _is_busy(context: ServiceContext, task_plan: TaskPlan, slot: Slot, since: dt
             return False
         task_plan.wake(done)
         return True
-    if not _took_place(slot, task):
+    if not _is_awaited(context.service, slot, task):
         return False
     # A task that waits for another service never counts as failed, so its time may have passed.
     if (overdue_at := _overdue_at(task, since)) > context.now:
@@ -432,7 +432,7 @@ def _is_overdue(context: ServiceContext, slot: Slot, task: Task) -> bool:
         task.desired_state <= TaskState.RUNNING
         and task.status.state < TaskState.RUNNING
         and not task.waits_for
-        and _took_place(slot, task)
+        and _is_awaited(context.service, slot, task)
         and (
             _overdue_at(task, _started(context.service)) <= context.now
             or task.status.message == port_wait.OVERDUE
@@ -450,9 +450,15 @@ def _progress_limit(task: Task) -> dt.timedelta:
     return PROGRESS_LIMIT + restart.stop_limit(task) - restart.STOP_LIMIT
 
 
-def _took_place(slot: Slot, task: Task) -> bool:
-    """Whether `task` replaces another task, or has a node."""
-    return len(slot.tasks) > 1 or task.status.state.has_node
+def _is_awaited(service: Service, slot: Slot, task: Task) -> bool:
+    """Whether `task` has a node, or replaces another task.
+
+    A rollback or a rebalancing tries no new spec, so it skips tasks that had no node before it.
+    """
+    if task.status.state.has_node:
+        return True
+    is_proven = is_rolling_back(service) or (service.update_status or UpdateStatus()).rebalancing
+    return len(slot.tasks) > 1 and not (is_proven and task.created_at < _started(service))
 
 
 def _reason(task: Task) -> str:

@@ -66,3 +66,22 @@ async def test_a_node_where_a_global_update_failed_returns_to_the_old_spec(world
     await world.all_running(web, 2)
     await world.node("n1", availability=Availability.ACTIVE)
     await world.all_running(web, 3, "web:1")
+
+
+async def test_a_rollback_does_not_wait_for_a_replica_that_had_no_node_before(
+    full_world: World,
+) -> None:
+    web = await full_world.create(replicas=3, memory=6 * build.GIB)
+    await full_world.all_running(web, 3)
+    slow = UpdateConfig(delay=60 * SECOND)
+    await full_world.update(web, image="web:2", update_config=slow)
+    await until(full_world.store, lambda _: "web:2" in full_world.images(web), "a task is new")
+    [new] = running(full_world.tasks(), "web:2")
+    await full_world.put(replace(new, status=replace(new.status, state=TaskState.FAILED)))
+    await full_world.state(web, "paused")
+    await full_world.all_running(web, 3)
+    await full_world.node(running(full_world.tasks(), "web:1")[0].node_id, state=NodeState.DOWN)
+    await full_world.all_running(web, 2)
+    web = full_world.services.get(web.id)
+    await full_world.services.update(web.id, web.version.index, web.spec, rollback="previous")
+    await full_world.all_running(web, 2, "web:1")
