@@ -32,6 +32,7 @@ from msgspec.structs import replace
 from common.errors import ShoalError
 from common.model import port_wait
 from common.model.network import ON_EVERY_NODE, Network
+from common.model.node import NodeState
 from common.model.service import Service, ServiceSpec, UpdateStatus
 from common.model.task import Task, TaskState
 from manager.orchestrator import restart
@@ -229,6 +230,9 @@ def advance(
     if not is_under_way(service):
         return service
     since = _started(service)
+    # A node that a new leader has not heard from gets no task yet, but is not done either.
+    unheard = [slot for key, slot in task_plan.slots().items() if _is_unheard(context, key)]
+    slots += unheard
     busy = [slot for slot in slots if _is_busy(context, task_plan, slot, since)]
     rules = _rules(service)
     taken = len(busy) + task_plan.busy_elsewhere
@@ -239,9 +243,15 @@ def advance(
     service = _with_wait_reason(service, waits or _without_place(context, task_plan, busy))
     for slot in sorted(waiting, key=_runs)[:free]:
         _replace(context, task_plan, slot, start_first=rules.start_first)
-    if waiting or busy or task_plan.is_part:
+    if waiting or busy or task_plan.is_part or any(_needs_update(context, s) for s in unheard):
         return service
     return _finish(context, task_plan, slots, service)
+
+
+def _is_unheard(context: ServiceContext, key: Key) -> bool:
+    """Whether `key` is the slot of a global service on a node whose state is unknown."""
+    node = context.node(key) if isinstance(key, str) else None
+    return node is not None and node.status.state is NodeState.UNKNOWN
 
 
 def _close_surplus(context: ServiceContext, task_plan: TaskPlan) -> None:

@@ -167,3 +167,23 @@ async def test_when_a_node_is_ready_again_only_global_services_are_checked(
     assert await wanted(ready, again) == set()
     assert await wanted(unknown, ready) == {"every"}
     assert await wanted(ready, build.node("n1", state=NodeState.DOWN)) == {"every", "web"}
+
+
+async def test_an_update_waits_for_nodes_that_a_new_leader_has_not_heard_from(world: World) -> None:
+    web = await world.create(global_=True, update=FAST)
+    await world.all_running(web, 3)
+    world.agents.starts_s = 20
+    await world.update(web, image="web:2")
+    await asyncio.sleep(1)
+    await world.leader.kill()
+    for id in ("n1", "n2", "n3"):
+        await world.node(id, state=NodeState.UNKNOWN)
+    world.leader.start()
+    for id in ("n3", "n2", "n1"):
+        await asyncio.sleep(1)
+        status = world.services.get(web.id).update_status
+        assert status is not None
+        assert (status.state, nodes(world)) == ("updating", ["n2", "n3"])
+        await world.node(id, state=NodeState.READY)
+    await world.state(web, "completed")
+    assert world.images(web) == ["web:2"] * 3
