@@ -27,7 +27,7 @@ from msgspec.structs import replace
 
 from common.errors import Invalid
 from common.model.base import Version
-from common.model.node import Node
+from common.model.node import Availability, Node
 from common.model.service import Service, ServiceSpec
 from common.model.task import Task, TaskState
 from manager.control.chunked import by_age
@@ -315,4 +315,11 @@ def _is_up_to_date(view: View, service: Service) -> bool:
     return not any(
         is_active(task) and is_dirty(service, task, view.get(Node, task.node_id))
         for task in view.find(Task, service_id=service.id)
+        if not _is_skipped(view, task)
     )
+
+
+def _is_skipped(view: View, task: Task) -> bool:
+    """Whether updates leave out `task`, because it is bound to a paused node."""
+    node = None if task.slot else view.get(Node, task.node_id)
+    return node is not None and node.spec.availability is Availability.PAUSE

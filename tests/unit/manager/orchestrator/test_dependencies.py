@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from common.errors import Invalid
 from common.model import extension_labels
 from common.model.extension_labels import STACK
-from common.model.node import NodeState
+from common.model.node import Availability, NodeState
 from common.model.service import ReplicatedJob, Service, ServiceMode, UpdateConfig, UpdateStatus
 from common.model.task import RestartPolicy, Task, TaskState
 from manager.orchestrator import dependencies
@@ -240,3 +240,15 @@ async def test_a_long_wait_for_a_dependency_does_not_fail_an_update(full_world: 
     await full_world.create("db")
     await full_world.state(web, "completed")
     assert full_world.images(web) == ["web:2"] * 3
+
+
+async def test_an_old_global_task_on_a_paused_node_holds_up_no_update(world: World) -> None:
+    agent = await world.create("agent", global_=True)
+    web = await world.create(labels=depends_on("agent"))
+    await world.all_running(agent, 3)
+    await world.all_running(web, 1)
+    await world.node("n3", availability=Availability.PAUSE)
+    await world.update(agent, image="agent:2")
+    await world.state(agent, "completed")
+    await world.update(web, image="web:2")
+    await world.state(web, "completed")
