@@ -12,7 +12,14 @@ from collections.abc import Callable
 from common.model.service import Service
 from common.model.task import TaskState
 from manager.orchestrator import restart
-from manager.orchestrator.reconcile_state import Key, ServiceContext, Slot, TaskPlan, fill_slot
+from manager.orchestrator.reconcile_state import (
+    Key,
+    ServiceContext,
+    Slot,
+    TaskPlan,
+    fill_slot,
+    node_is_down,
+)
 from manager.orchestrator.slot_tracker import refill
 from manager.scheduler.spread import descriptors
 from manager.specs import defaults, extensions, local_volumes
@@ -60,6 +67,7 @@ def plan(context: ServiceContext, task_plan: TaskPlan) -> None:
             replicas - len(first),
             lambda node: tuple(label_of(key, context.node(node)) for key in keys),
             pack=extensions.parse_stored(context.service.spec).pack,
+            is_down=lambda node: node_is_down(context.node(node)),
         )
     for slot in more:
         for task in slot.tasks:
@@ -99,7 +107,12 @@ def _alone(node: str) -> Path:
 
 
 def surplus(
-    slots: list[Slot], replicas: int, place: Callable[[str], Path] = _alone, *, pack: bool = False
+    slots: list[Slot],
+    replicas: int,
+    place: Callable[[str], Path] = _alone,
+    *,
+    pack: bool = False,
+    is_down: Callable[[str], bool] = lambda _: False,
 ) -> list[Slot]:
     """Return the slots to empty, so that `replicas` slots remain.
 
@@ -107,7 +120,7 @@ def surplus(
 
     1. slots on which the restart policy gave up
     2. slots whose task has no node
-    3. other slots without a running task
+    3. other slots without a running task, and then those whose node is down
     4. slots in the places with the most running tasks. Places are compared by the labels over which
        the service is spread, and then by node. With `pack`, slots on the nodes with the fewest
        running tasks are chosen instead.
@@ -119,10 +132,12 @@ def surplus(
     if count <= 0:
         return []
     idle = sorted((slot for slot in slots if _worth(slot) < _RUNNING), key=_idle_order)
+    running = sorted((slot for slot in slots if _worth(slot) == _RUNNING), key=_number)
+    idle += [slot for slot in reversed(running) if is_down(_node(slot))]
     left = count - len(idle)
     if left <= 0:
         return idle[:count]
-    running = sorted((slot for slot in slots if _worth(slot) == _RUNNING), key=_number)
+    running = [slot for slot in running if not is_down(_node(slot))]
     if pack:
         tasks = Counter(_node(slot) for slot in running)
         running.sort(key=lambda slot: (-tasks[_node(slot)], _node(slot)))
