@@ -79,11 +79,17 @@ class Returns:
         names = [volume, *(n for n in others if _has_files(view, n, old) or there.of(n))]
         chosen = _complete(there.choose(names, copies), old, new)
         there.check_named(chosen, copies)
+        if old.id == new.id:  # the users of volumes that keep their files need not stop
+            chosen = {
+                name: copy
+                for name, copy in chosen.items()
+                if name == volume or copy != name or not _is_in_use(view, name, new)
+            }
         move_plan.check_node(new, is_new=True)
         for name, copy in chosen.items():
             move_plan.check_services(view, move_plan.services_of(view, name, old), name, old)
             there.check_unused(name, copy)
-        held = {service.id: service for service in load.services}
+        held = {service.id: service for service in load.services if old.id != new.id}
         for name in chosen:
             held |= {service.id: service for service in move_plan.others_on(view, name, new, held)}
         id = self._ids.new()
@@ -171,6 +177,13 @@ def _present_home(view: View, volume: str, source: str, new: Node) -> Node:
 
 def _has_files(view: View, volume: str, node: Node) -> bool:
     return any(copy.node_id == node.id for copy in records.existing(records.get(view, volume)))
+
+
+def _is_in_use(view: View, volume: str, node: Node) -> bool:
+    """Whether services have the files of `volume` on `node`, and no choice about them is due."""
+    record = records.get(view, volume)
+    used = records.in_use(view, record)
+    return not record.is_outdated and any(c.node_id == node.id and not c.is_lost for c in used)
 
 
 def _complete(chosen: Mapping[str, str | None], old: Node, new: Node) -> dict[str, str]:

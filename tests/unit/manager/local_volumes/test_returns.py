@@ -282,3 +282,17 @@ async def test_files_of_another_volume_are_replaced_only_by_a_named_copy(disks: 
     assert "--copy data.before-restore --copy media.before-restore data n1" in disks.why(db)
     await set_home(disks, "data", "n1", "data.before-restore", "media")
     assert {*disks.on["n1"]} == {"data", "media", "media.before-restore"}
+
+
+@pytest.mark.parametrize("is_global", [False, True])
+async def test_the_undo_of_a_restore_leaves_the_users_of_other_volumes_alone(
+    disks: Disks, monkeypatch: pytest.MonkeyPatch, is_global: bool
+) -> None:
+    await with_backups(disks, "data", "logs", constraints=["node.hostname==n1"])
+    shipper = await disks.create("shipper", "logs", global_=is_global)
+    plan, tasks, files = disks.restores.plan, disks.world.tasks(shipper.id), disks.on["n1"]["data"]
+    monkeypatch.setattr(disks.restores, "plan", lambda db, _, *rest: plan(db, ["data"], *rest))
+    found = started_with(disks)
+    await undo(disks, await disks.restore())
+    assert found["data"] == files
+    assert disks.world.tasks(shipper.id) == tasks
