@@ -93,6 +93,8 @@ def check_chosen(view: View, volume: str, node: Node) -> None:
         why = f"has its home on {home.hostname}, with other files"
     else:
         return
+    if copy is None or copy.is_missing:
+        raise Conflict(f"volume {volume} {why}; see: shoal why")
     raise Conflict(
         f"volume {volume} {why}; see: shoal why. To go on with the files on {name_of(node)}, first "
         f"run: shoal volume set-home {volume} {to_type(view, node.id)}"

@@ -103,13 +103,13 @@ class VolumeMoves:
         old, found = await self._find(view, volume, new, source or _home(view, volume, new))
         load = move_plan.load_of(view, volume, old)
         move_plan.check_name(load.services, volume, old)
-        others = [
-            await self.disks.look(old.id, v.name) for v in load.volumes if move_plan.can_go(v)
-        ]
+        going = [other.name for other in load.volumes if move_plan.can_go(other)]
+        for name in (volume, *going):  # also those that the node lacks, which may be lost
+            move_checks.check_chosen(view, name, old)
+        others = [await self.disks.look(old.id, name) for name in going]
         volumes = [found, *(other for other in others if other is not None)]
         for each in volumes:
             move_checks.check_volume(each, volume, old)
-            move_checks.check_chosen(view, each.name, old)
             users = move_plan.services_of(view, each.name, old)
             move_plan.check_services(view, users, each.name, old)
         await self._check_room(volumes, new)
