@@ -70,9 +70,21 @@ def _concerned(view: View, service: Service, change: Change) -> list[Task]:
 
 def are_stopped(view: View, services: Iterable[Service], change: Change) -> bool:
     """Whether no task that `change` concerns uses a node any more, except nodes that are down."""
-    return not any(
-        uses_node(view, task) for service in services for task in _concerned(view, service, change)
-    )
+    tasks = [task for service in services for task in _concerned(view, service, change)]
+    if isinstance(change, Move):  # the old node offers no volume that a container runs with
+        tasks += _stopping(view, change)
+    return not any(uses_node(view, task) for task in tasks)
+
+
+def _stopping(view: View, move: Move) -> list[Task]:
+    """Return the tasks that were told to stop and still have the volumes, as that of a backup."""
+    return [
+        task
+        for task in view.find(Task, node_id=move.source)
+        if task.status.state.on_node and not task.desired_state.to_run
+        if (service := view.get(Service, task.service_id)) is not None
+        if any(users.uses(service, task, name) for name in move.names)
+    ]
 
 
 def check_held(view: View, services: Iterable[Service], change: Change) -> None:

@@ -3,7 +3,11 @@
 import pytest
 
 from common.errors import Conflict
+from common.model.task import Task, TaskState
+from common.protocol.local_volumes import OFFER
+from manager.specs.backup_names import backup_name
 from tests.unit.manager.local_volumes.disks import Disks, other
+from tests.unit.manager.local_volumes.test_homes import with_backups
 
 
 async def test_a_move_is_refused_if_another_volume_of_the_service_is_lost(disks: Disks) -> None:
@@ -11,3 +15,26 @@ async def test_a_move_is_refused_if_another_volume_of_the_service_is_lost(disks:
     await disks.delete(home, "wal")
     with pytest.raises(Conflict, match="volume wal has lost its files"):
         await disks.move("data", other(home))
+
+
+async def test_a_move_waits_for_the_end_of_the_backup_that_it_stops(
+    disks: Disks, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world, plays = disks.world, disks.world.agents._next
+    world.agents.works_s = 1000
+    db = await with_backups(disks)
+    [home], job = disks.where(db), world.services.get(backup_name("db"))
+
+    def backup_runs() -> bool:
+        return any(task.status.state is TaskState.RUNNING for task in world.tasks(job.id))
+
+    def stops_slowly(view, task: Task) -> tuple[TaskState, float]:
+        state, wait_s = plays(view, task)
+        return state, wait_s + 10 * (task.service_id == job.id)
+
+    await disks.update(job, task={"force_update": 1})
+    assert backup_runs()
+    monkeypatch.setattr(world.agents, "_next", stops_slowly)
+    disks.refuses = lambda request: request.action == OFFER and backup_runs()
+    await disks.move("data", other(home))
+    assert disks.where(db) == [other(home)]
