@@ -32,7 +32,7 @@ from manager.local_volumes.prepared import Prepared, Progress
 from manager.specs.node_release import LOCAL_VOLUMES, check_managers, check_release
 from manager.store import new_fields
 from manager.store.store import Store, View
-from manager.volume_rules import records
+from manager.volume_rules import hazards, records
 from manager.volume_rules.earlier_homes import MOVED
 from manager.volume_rules.nodes import name_of
 
@@ -253,13 +253,18 @@ def _home(view: View, volume: str, new: Node) -> str:
     if len(found) != 1:
         return ""
     node_id, hostname = found[0].node_id, found[0].hostname
-    user = next(iter(found[0].users), "SERVICE")
     node = view.get(Node, node_id)
     if node_id == new.id:
         raise Conflict(f"volume {volume} is on {hostname} already")
     if node is None or node.status.state is NodeState.DOWN:
+        ways = (
+            f"to go on {hazards.from_backup(view, service, volume)!s}"
+            for user in found[0].users
+            for service in view.find(Service, name=user)
+            if hazards.can_restore(view, service, volume)
+        )
         raise Conflict(
-            f"volume {volume} is on {hostname}, which {'is down' if node else 'was removed'}; to "
-            f"go on without it: shoal volume restore {user} --to {name_of(new)}"
+            f"volume {volume} is on {hostname}, which {'is down' if node else 'was removed'}; "
+            f"{next(ways, 'see: shoal why')}"
         )
     return node_id

@@ -3,6 +3,8 @@
 import pytest
 
 from common.errors import Conflict
+from common.model.backups import BackupStatus
+from common.model.node import NodeState
 from common.model.task import Task, TaskState
 from common.protocol.local_volumes import OFFER
 from manager.specs.backup_names import backup_name
@@ -38,3 +40,14 @@ async def test_a_move_waits_for_the_end_of_the_backup_that_it_stops(
     disks.refuses = lambda request: request.action == OFFER and backup_runs()
     await disks.move("data", other(home))
     assert disks.where(db) == [other(home)]
+
+
+async def test_a_move_from_a_lost_node_names_the_restore_that_works(disks: Disks) -> None:
+    db = await disks.create()
+    [home] = disks.where(db)
+    await disks.node(home, state=NodeState.DOWN)
+    with pytest.raises(Conflict, match=r"which is down; see: shoal why$"):
+        await disks.move("data", other(home))
+    await disks.world.put(BackupStatus(id="data", made_at=db.created_at))
+    with pytest.raises(Conflict, match="shoal backup restore db --to"):
+        await disks.move("data", other(home))
