@@ -43,6 +43,7 @@ from manager.volume_rules.nodes import successor, to_type
 
 REASONS_MAX = 5  # maximum number of reasons shown for one problem
 CLOCKS_APART = dt.timedelta(seconds=5)  # tasks have the times of nodes, events those of the leader
+FULL_DISK = "has a full disk"
 _HOMES = command("volume", "homes")
 _KEEP = "do not remove it before its files are rescued or restored; see: " + _HOMES
 
@@ -240,7 +241,7 @@ def node_problems(view: View, node: Node) -> Iterator[Problem]:
             kind="node",
             id=node.id,
             name=name,
-            text="has a full disk",
+            text=FULL_DISK,
             reasons=tuple(full[:REASONS_MAX]),
             remedy="free space on that machine; nothing has to be restarted. To see what uses it, "
             "run there: " + command("system", "df", "--verbose"),

@@ -396,3 +396,19 @@ async def test_a_server_that_keeps_ending_with_exit_code_0_is_in_a_crash_loop(po
     await store.close()
     found = await every_problem(view, view, (), (), START, "m1")
     assert [one.text for one in found] == ["its tasks keep failing"] * len(ports)
+
+
+@pytest.mark.parametrize(("full", "named"), [("m1", ["m1"]), ("m2", [])])
+async def test_a_full_disk_affects_the_services_that_run_on_it(full, named):
+    node, db = build.node(full), build.service("db", replicas=1)
+    warnings = ("a disk is full, that of /", "other trouble")
+    node = replace(node, description=replace(node.description, warnings=warnings))
+    nodes = {"m1": build.node("m1"), full: node}.values()
+    old = build.task(db, id="a", node="m2", state=TaskState.SHUTDOWN, desired=TaskState.SHUTDOWN)
+    new = build.task(db, id="b", node="m1", state=TaskState.RUNNING)
+    store = memory_store()
+    await store.update(lambda tx: [tx.put(item) for item in (*nodes, db, old, new)])
+    view = store.view()
+    await store.close()
+    found = await every_problem(view, view, (), (), START, "m1", only=db)
+    assert [one.name for one in found] == named
