@@ -64,7 +64,10 @@ def _show(
 ) -> None:
     for problem in grouped(problems):
         draw("\n".join(lines_of(problem)) + "\n")
-    if not problems:
+    if not problems and client.was_stale:
+        what = name or "the cluster"
+        click.echo(f"Without a leader, it is not known whether {what} has problems.")
+    elif not problems:
         click.echo(f"{name or 'The cluster'} has no problems.")
     if name is None and (note := try_overview(client).get("Note")):
         draw(click.style("\n".join(wrapped(fmt.printable(note), _width(), "", "  ")), dim=True))

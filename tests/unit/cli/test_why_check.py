@@ -76,3 +76,7 @@ def test_data_without_a_backup_is_only_mentioned(status):
 
 def test_json_has_only_problems():
     assert why("--format", "json").stdout == ""
+
+
+def test_without_a_leader_nothing_is_said_to_have_no_problems():
+    assert why("web", is_stale=True).stdout.startswith("Without a leader, it is not known")
