@@ -105,7 +105,8 @@ def update(ctx: click.Context, /, **_: Any) -> None:
             raise click.UsageError(
                 "--rollback cannot be combined with other changes: roll back first, then update"
             )
-        _send(client, found, found["Spec"], dry, rollback="previous")
+        login = _rollback_login(client, found, flags)
+        _send(client, found, found["Spec"], dry, rollback="previous", login=login)
     else:
         if "args" in flags:
             flags["args"] = types.words("--args", flags["args"])
@@ -248,6 +249,22 @@ def _login(spec: dict[str, Any], flags: dict[str, Any]) -> dict[str, str]:
     if not found:  # only a warning, because public images need no login
         click.echo(f"Warning: you are not logged in to the registry of {image}", err=True)
     return found
+
+
+def _rollback_login(client: Client, found: Service, flags: dict[str, Any]) -> dict[str, str]:
+    """Return the header of `_login` for the image that a rollback restores."""
+    if not flags.get("with_registry_auth") or not (previous := found.get("PreviousSpec")):
+        return {}
+    from common.docker.image_reference import parse  # imported here, because the import is slow
+
+    if previous == found["Spec"]:
+        # The leader then chooses a revision, whose registry must not get the login of another.
+        specs = (one["Spec"] for one in client.get(f"/services/{found['ID']}/history"))
+        if len({parse(spec["TaskTemplate"]["ContainerSpec"]["Image"]).host for spec in specs}) > 1:
+            why = "the service's revisions have images of several registries"
+            click.echo(f"Warning: the rollback uses the stored login, as {why}", err=True)
+            return {}
+    return _login(previous, flags)
 
 
 def _wait(client: Client, service_id: str, flags: dict[str, Any]) -> None:

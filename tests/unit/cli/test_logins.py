@@ -190,3 +190,28 @@ def test_a_missing_store_stops_only_login_and_logout(tmp_path, monkeypatch, caps
     with pytest.raises(CliError, match="cannot run"):
         keep_login("r.io", "me", "word", None)
     assert "cannot run" in str(CliRunner().invoke(logout, ["r.io"]).exception)
+
+
+@pytest.mark.parametrize(
+    ("images", "previous", "is_sent"),
+    [
+        (["other.io/web:2", "r.io/web:1"], 1, True),
+        (["r.io/web:2", "other.io/web:1"], 1, False),
+        (["r.io/web:2", "r.io/web:1"], 0, True),
+        (["r.io/web:2", "other.io/web:1"], 0, False),
+    ],
+)
+def test_a_rollback_gets_the_login_for_the_restored_image(
+    images: list[str], previous: int, is_sent: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
+    keep_login("r.io", "me", "word", None)
+    specs = [{"TaskTemplate": {"ContainerSpec": {"Image": image}}} for image in images]
+    web = {"ID": "s", "Version": {"Index": 1}, "Spec": specs[0], "PreviousSpec": specs[previous]}
+    answers = {"/services/web": web, "/services/s/history": [{"Spec": spec} for spec in specs]}
+    asked: dict[str, object] = {}
+    monkeypatch.setattr(Client, "get", lambda _, path: answers[path])
+    monkeypatch.setattr(Client, "post", lambda *_, **given: asked.update(given) or {})
+    result = CliRunner().invoke(shoal, "service update -d --rollback --with-registry-auth web")
+    assert asked["headers"] == (credentials("r.io/web") if is_sent else {})
+    assert (result.exit_code, "Warning" in result.output) == (0, not is_sent)
