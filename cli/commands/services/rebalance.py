@@ -72,7 +72,10 @@ def _finish(client: Client, moved: list[dict[str, Any]], output: str, *, wait: b
     if moved or output == "json":
         fmt.show(headings, rows, moved, quiet=False, output=output)
     else:
-        click.echo("nothing to move: the tasks are already spread evenly")
+        click.echo(
+            "nothing to move: the tasks are spread evenly, or cannot move, for example because of "
+            "constraints, reservations or volumes"
+        )
     if wait:
         _wait(client, moved, quiet=output == "json")
 

@@ -137,6 +137,11 @@ def test_rebalance_succeeds_after_an_earlier_rollback(monkeypatch: pytest.Monkey
     assert result.exit_code == 0, result.output
 
 
+def test_no_move_does_not_prove_an_even_spread(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Client, "post", lambda self, path, **_: [])
+    assert "or cannot move" in CliRunner().invoke(shoal, ["service", "rebalance", "web"]).output
+
+
 class _GlobalServiceCluster:
     """Plays a cluster that creates the tasks of a global service with a delay."""
 
