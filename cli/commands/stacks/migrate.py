@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from cli.commands.host.linux import need_linux
-from cli.daemon.client import Client
+from cli.daemon.client import DEFAULT_HOST, Client
 from cli.daemon.errors import ApiError, CliError
 from cli.flags.types import DURATION
 from cli.output import format as fmt
@@ -150,6 +150,11 @@ def _connect(shoal: Client, socket: str) -> tuple[Client, dict[str, Any]]:
 def _alone(shoal: Client, socket: str) -> Iterator[Client]:
     """Give a client for Docker, and keep other such commands on this machine from running."""
     need_linux("migrate")
+    if not shoal.host.startswith("unix://"):  # that node would be taken for the one with the files
+        raise CliError(
+            f"`shoal migrate` works on the machine where it runs, not on {shoal.host}: name this "
+            f"machine's daemon, as in: shoal -H {DEFAULT_HOST} migrate …"
+        )
     if os.geteuid():
         raise CliError("this command reads Docker's files: run it as root")
     docker, info = _connect(shoal, socket)

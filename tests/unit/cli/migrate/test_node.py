@@ -7,7 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from click.testing import CliRunner
 
+from cli import main
 from cli.daemon.client import Client
 from cli.migrate import helpers, node
 from cli.migrate.state import SOURCE, Json
@@ -80,3 +82,13 @@ def test_a_link_that_back_took_returns_unless_shoal_has_files_of_its_own(tmp_pat
     (place / "trial").unlink()
     assert script(tmp_path, helpers.SAME, "db") == 0
     assert (place / "rows").exists()
+
+
+@pytest.mark.parametrize("words", ["node", "move shop", "back shop"])
+def test_a_variable_cannot_name_the_shoal_of_another_machine(
+    words: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SHOAL_HOST", "ssh://127.0.0.1")
+    monkeypatch.setattr(Client, "connection", lambda *_: pytest.fail("a daemon was asked"))
+    result = CliRunner().invoke(main.shoal, f"migrate {words}")
+    assert "not on ssh://127.0.0.1" in str(result.exception)
