@@ -368,6 +368,8 @@ def _follow(objects: Iterator[dict[str, Any]], *, quiet: bool = False, err: bool
         if moving:
             draw(f"\r\033[K{printable(line)}", nl=False, err=err)
         else:
+            if live:
+                draw("\r\033[K", nl=False, err=err)  # the line may still have a progress bar
             click.echo(line, err=err)
 
 

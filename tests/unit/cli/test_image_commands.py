@@ -2,6 +2,7 @@
 
 import pytest
 
+from cli.commands.images.image import fetch
 from cli.daemon.client import Client
 from cli.daemon.errors import CliError
 from tests.unit.cli.test_container_commands import invoke
@@ -24,3 +25,13 @@ def test_work_on_many_files_has_no_time_limit(words: str, monkeypatch: pytest.Mo
     monkeypatch.setattr(Client, "connection", connection)
     invoke(*words.split(), typed="archive")
     assert limits == [None]
+
+
+def test_a_message_replaces_the_progress_bar(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    steps = [{"status": "Downloading", "progressDetail": {"current": 1}}, {"status": "Done"}]
+    monkeypatch.setattr(Client, "objects", lambda *_, **__: iter(steps))
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    fetch(Client("unix:///none"), "web")
+    assert capsys.readouterr().out.rpartition("\r\033[K")[2] == "Done\n"
