@@ -96,7 +96,9 @@ class Errors:
         }
         new |= {key: one for key, one in (missed or {}).items() if key not in new}
         keys = (*told, *new)
-        ended = dict.fromkeys(key.name for key in keys if _subject(key) not in self._seen)
+        # Lines have no kind, and a service often has the name of its volume.
+        troubled = {key.name for key in keys if _subject(key) in self._seen}
+        ended = dict.fromkeys(key.name for key in keys if key.name not in troubled)
         # An entry stays as long as it is the only one that could tell of its subject's end.
         current = {_subject(key) for key in keys if key in self._seen}
         kept = (

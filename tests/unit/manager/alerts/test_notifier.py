@@ -220,6 +220,16 @@ def test_an_old_error_does_not_hide_a_new_one_of_the_same_service():
     assert said == ["error db: 60 backups have failed", "error db: does not run"]
 
 
+def test_a_name_has_no_end_while_another_object_of_that_name_has_an_error():
+    backup = Problem(severity="error", kind="backup", name="db", text="the backup has failed")
+    errors = news.Errors(0, ())
+    _, told = told_in(errors, lambda _: [error("db"), backup], (), range(0, 600, 15))
+    said, told = told_in(errors, lambda _: [backup], told, range(600, 1200, 15))
+    assert said == []
+    said, told = told_in(errors, lambda _: [], told, range(1200, 1800, 15))
+    assert (said, told) == (["ended: db has had no error for 3 minutes"], ())
+
+
 @pytest.mark.parametrize("seed", range(30))
 def test_each_error_that_was_told_gets_one_end(seed):
     rng, present = random.Random(seed), {}
