@@ -382,6 +382,22 @@ def test_leaving_the_shell_page_ends_the_shell(page, machine):
     wait_until(lambda: not sleeps(), "the shell ends", 30)
 
 
+def test_a_running_job_has_a_shell(page, machine):
+    job = service("slow", Command=["sleep", "9999"], Healthcheck={"Test": ["NONE"]})
+    id = machine.api.post("/services/create", job | {"Mode": {"ReplicatedJob": {}}})["ID"]
+
+    def runs():
+        tasks = machine.api.get("/tasks")
+        return any((one["ServiceID"], one["Status"]["State"]) == (id, "running") for one in tasks)
+
+    try:
+        wait_until(runs, "the job runs", 60)
+        go(page, "shell/slow")
+        expect(page.locator(".xterm-rows")).to_contain_text("#", timeout=WAIT_MS)
+    finally:
+        machine.api.delete(f"/services/{id}")
+
+
 def test_a_compose_file_can_be_deployed_as_a_stack(page):
     go(page, "stacks/blog")
     source = page.get_by_label("Compose file")

@@ -14,11 +14,13 @@ import { hrefOf } from "../route";
 
 // Start bash if the image has it, otherwise sh.
 const START = ["sh", "-c", "if command -v bash >/dev/null; then exec bash; else exec sh; fi"];
+// The tasks of a job have the desired state "complete" while they run.
+const TO_RUN = ["running", "complete"];
 
 /** `rest` is the id of the task. Without it, the view takes the first task that runs. */
 export function Shell({ name, rest }: { name: string; rest: string | undefined }): JSX.Element {
   const { data, error } = useLoaded(
-    () => get<Task[]>("/tasks", { filters: filters({ service: [name], "desired-state": ["running"] }) }),
+    () => get<Task[]>("/tasks", { filters: filters({ service: [name], "desired-state": TO_RUN }) }),
     [name],
   );
   const cluster = useCluster();
