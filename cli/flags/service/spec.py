@@ -78,7 +78,9 @@ def rescale(mode: Spec, flags: Mapping[str, Any]) -> bool:
     if "ReplicatedJob" in mode:
         job = mode["ReplicatedJob"]
         job["TotalCompletions"] = flags.get("replicas", job.get("TotalCompletions", 1))
-        job["MaxConcurrent"] = flags.get("max_concurrent", job.get("MaxConcurrent", 1))
+        # A job that was created without replicas has the limit 0, with which no task would start.
+        at_once = job.get("MaxConcurrent", 1) or job["TotalCompletions"]
+        job["MaxConcurrent"] = flags.get("max_concurrent", at_once)
         return True
     return False
 

@@ -275,3 +275,9 @@ def test_a_constraint_is_removed_with_or_without_spaces() -> None:
     spec = created({"constraint": ("node.id == a", "node.id!=b", "node.id != a")}, {})
     updated(spec, {"constraint_rm": ("node.id==a", "node.id != b")}, {})
     assert spec["TaskTemplate"]["Placement"]["Constraints"] == ["node.id != a"]
+
+
+def test_a_job_without_replicas_runs_when_it_is_scaled_up() -> None:
+    spec = created({"mode": "replicated-job", "replicas": 0}, {})
+    mode = updated(spec, {"replicas": 2}, {})["Mode"]
+    assert mode == {"ReplicatedJob": {"TotalCompletions": 2, "MaxConcurrent": 2}}
