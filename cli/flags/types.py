@@ -147,12 +147,15 @@ def lines_of(files: tuple[str, ...], flag: str) -> list[str]:
         if len(text) > _FILE_MAX:
             why = f"{file} is too large; a file may have {_FILE_MAX >> 20} MiB"
             raise click.BadParameter(why, param_hint=flag)
-        lines += [
-            line.lstrip()
-            # Not splitlines(): values may contain other line separators.
-            for line in text.split("\n")
-            if line.strip() and not line.lstrip().startswith("#")
-        ]
+        # Not splitlines(): values may contain other line separators.
+        for number, line in enumerate(map(str.lstrip, text.split("\n")), 1):
+            if not line or line.startswith("#"):
+                continue
+            if not re.fullmatch(r"[^ \t]+", line.partition("=")[0]):
+                # The line itself may contain a password.
+                why = "write NAME=VALUE, without `export` and without spaces before the ="
+                raise click.BadParameter(f"{file}, line {number}: {why}", param_hint=flag)
+            lines.append(line)
     return lines
 
 

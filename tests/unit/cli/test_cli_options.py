@@ -150,3 +150,12 @@ def test_networks_take_aliases_and_filters_can_be_repeated() -> None:
     }
     with pytest.raises(click.BadParameter, match="write NAME=VALUE"):
         types.filters(("name",))
+
+
+@pytest.mark.parametrize("line", ["export A=hidden", "A = hidden", "A: hidden", "=hidden"])
+def test_a_line_of_an_env_file_needs_a_name_without_spaces(tmp_path: Path, line: str) -> None:
+    file = tmp_path / "env"
+    file.write_text(f"  # a comment\n  B=two words \n{line}\n")
+    with pytest.raises(click.BadParameter, match="line 3") as caught:
+        types.environment((), (str(file),), {})
+    assert "hidden" not in caught.value.message
