@@ -313,24 +313,36 @@ def _wanted(facts: Facts) -> str:
     return " and ".join(map(_name, _wanted_ports(facts)))
 
 
+def _foreign_ports(facts: Facts) -> list[Port]:
+    """Return the ports in use, without those that may be Shoal's own."""
+    return [
+        port
+        for port in facts.ports
+        if not (facts.shoal_runs and (port.program or "shoal").startswith("shoal"))
+    ]
+
+
 def _ports(facts: Facts) -> Iterator[Problem]:
-    if facts.shoal_runs:
-        return
     control, data = _wanted_ports(facts)
-    for port in facts.ports:
+    # A running daemon may have got other ports from `swarm init` or `swarm join`.
+    level: Level = "warning" if facts.shoal_runs else "error"
+    restart = ("systemctl restart shoald",) if facts.shoal_runs else ()
+    for port in _foreign_ports(facts):
         where = f"{port.number}/{port.protocol}"
         who = {None: "a program that only root can see", "": "the kernel"}.get(port.program)
         if port[:2] == control[:2]:
             text = f"{where} is used by {who or port.program}: this node cannot be a manager"
+            if facts.shoal_runs:
+                text += ", unless it got another port with --listen-addr"
             if port.program == "dockerd":
                 text += "; `docker swarm leave` frees it if Docker's own cluster is not needed"
-            yield "error", text, _set(facts, "listen_port", "2378")
+            yield level, text, (*_set(facts, "listen_port", "2378"), *restart)
         elif port[:2] == data[:2]:
             yield (
-                "error" if port.program else "warning",
+                level if port.program else "warning",
                 f"{where} is used by {who or port.program}, as by another cluster's networks "
                 "(Docker Swarm, flannel): overlay networks may fail; all nodes need the same port",
-                _set(facts, "data_path_port", "4799"),
+                (*_set(facts, "data_path_port", "4799"), *restart),
             )
 
 
@@ -345,9 +357,8 @@ def _routes(facts: Facts) -> Iterator[Problem]:
     elif _version(facts.haproxy) < haproxy.OLDEST:
         text = f"HAProxy {facts.haproxy} is too old for routes; install 2.6, or name an image"
         yield "warning", text, ()
-    for number, protocol, program in facts.ports:
-        is_own = facts.shoal_runs and (program or "shoal").startswith("shoal")
-        if protocol == "tcp" and number in routes.PORTS and not is_own:
+    for number, protocol, program in _foreign_ports(facts):
+        if protocol == "tcp" and number in routes.PORTS:
             who = program or "another program"
             yield "warning", f"{number}/tcp is used by {who}: this node cannot serve routes", ()
 

@@ -255,3 +255,12 @@ def test_only_incoming_rules_of_ufw_open_a_port_also_in_a_list(
 ) -> None:
     text = f"### tuple ### allow udp 4789 0.0.0.0/0 any 10.0.0.0/24 in\n### tuple ### {rule}\n"
     assert [one.level for one in problems(firewall=Firewall(ufw=text))] == levels
+
+
+@pytest.mark.parametrize("port", [Port(2377, "tcp", "dockerd"), Port(4789, "udp", "vpn")])
+def test_another_program_at_a_port_is_found_while_the_daemon_runs(port: Port) -> None:
+    [found] = problems(ports=(port,), shoal_runs=True)
+    assert f"is used by {port.program}" in found.text
+    assert found.level == "warning"
+    for program in ("shoald", "", None):
+        assert not problems(ports=(port._replace(program=program),), shoal_runs=True)
