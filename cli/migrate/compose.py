@@ -264,6 +264,13 @@ def _changed_mounts(spec: Json, container: Json) -> Iterator[str]:
         source, target = os.path.normpath(mount["Source"]), mount["Target"]
         if source not in specs.DOCKER_SOCKETS and wanted.get(target, source) != source:
             yield f"has {source} at {target}, unlike its compose file: write that there"
+    present = {os.path.normpath(mount["Target"]) for mount in _mounts(container)}
+    for mount in specs.data_mounts(spec):
+        if (target := os.path.normpath(mount["Target"])) not in present:
+            yield (
+                f"Docker's container lacks {mount['Source']} at {target}, unlike its compose file: "
+                "remove the mount there"
+            )
 
 
 def _mismatches(spec: Json, container: Json, of_image: list[str]) -> Iterator[str]:

@@ -262,3 +262,15 @@ def test_a_note_names_a_container_that_only_shoal_would_restart(
     (tmp_path / "compose.yaml").write_text(FILE.replace("  db:", f"  db:\n    {line}"))
     notes = obstacles.differences(docker.world(), ["blog"])
     assert sum("whenever it ends" in note for note in notes) == count
+
+
+@pytest.mark.parametrize("is_back", [False, True])
+def test_a_directory_that_only_the_file_mounts_is_refused(tmp_path: Path, is_back: bool) -> None:
+    docker = Docker(tmp_path)
+    if is_back:
+        compose.stop(docker, docker.db)
+    text = FILE.replace('"data:/data"', '"data:/data/", "/srv/uploads:/uploads"')
+    (tmp_path / "compose.yaml").write_text(text)
+    found = (obstacles.to_docker if is_back else obstacles.to_shoal)(docker.world(), ["blog"])
+    [problem] = (line for line in found if "compose file" in line)
+    assert "lacks /srv/uploads at /uploads" in problem
