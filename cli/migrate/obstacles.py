@@ -207,9 +207,9 @@ def differences(world: World, stacks: Sequence[str]) -> Iterator[str]:
         elif old.name not in world.new:
             yield from (f"{old.name}: {text}" for text in _changes(world, old, olds))
     used = {key for old in olds if old.name not in world.new for key in specs.parts(old.spec)}
-    for kind, name in sorted(used & world.old_parts.keys()):
+    for kind, name in sorted(used - {("network", "host"), ("network", "bridge")}):
         there = world.new_parts.get((kind, name))
-        if there is not None and SOURCE not in labels(there.spec):
+        if there and (kind, name) in world.old_parts and SOURCE not in labels(there.spec):
             yield f"{kind} {name}: Shoal has one of this name, which is used"
         users = (old for old in world.old.values() if (kind, name) in specs.parts(old.spec))
         others = sorted({old.stack for old in users if not old.is_stopped} - {*stacks})

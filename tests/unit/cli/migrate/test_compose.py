@@ -274,3 +274,17 @@ def test_a_directory_that_only_the_file_mounts_is_refused(tmp_path: Path, is_bac
     found = (obstacles.to_docker if is_back else obstacles.to_shoal)(docker.world(), ["blog"])
     [problem] = (line for line in found if "compose file" in line)
     assert "lacks /srv/uploads at /uploads" in problem
+
+
+@pytest.mark.parametrize(("line", "count"), [("networks: [web]", 1), ("network_mode: host", 0)])
+def test_a_note_names_a_project_on_the_same_external_network(
+    tmp_path: Path, line: str, count: int
+) -> None:
+    docker = Docker(tmp_path)
+    text = FILE.replace("  db:", f"  db:\n    {line}") + "networks: {web: {external: true}}"
+    (tmp_path / "compose.yaml").write_text(text)
+    proxy: Json = copy.deepcopy(docker.db) | {"Id": "2", "Name": "/proxy-db-1"}
+    proxy["Config"]["Labels"][compose.PROJECT] = "proxy"
+    docker.others.append(proxy)
+    notes = obstacles.differences(docker.world(), ["blog"])
+    assert sum("does not reach proxy in Docker" in note for note in notes) == count
