@@ -76,7 +76,7 @@ class Projects:
     def added_to(self, world: World) -> World:
         """Return `world` with the projects, and a task for each container outside the swarm."""
         groups: dict[tuple[str, str], list[Json]] = defaultdict(list)
-        tasks = []
+        tasks, staying = [], []
         for container in self._containers():
             own = labels(container["Config"])
             # `docker run` inherits the project and the service from an image that Compose built.
@@ -84,6 +84,7 @@ class Projects:
                 groups[own[PROJECT], f"{own[PROJECT]}_{own[_SERVICE]}"].append(container)
             else:
                 tasks.append(self._task(f"container {container['Name'][1:]}", 0, container))
+                staying.append(container)
         olds, parts = dict(world.old), dict(world.old_parts)
         problems: dict[str, list[str]] = {}
         notes: dict[str, list[str]] = {}
@@ -108,6 +109,7 @@ class Projects:
             )
             found = list(filter(_takes_part, found)) or found
             tasks += [self._task(service, slot, one) for slot, one in enumerate(found, 1)]
+            notes[name] += (n for n in _left_behind(found[0], staying) if n not in notes[name])
             if service in olds:
                 mine.append(f"{service}: is both in the swarm and in a compose project: remove one")
             elif service in files.services:
@@ -211,6 +213,21 @@ def _age(container: Json) -> str:
 
 def _takes_part(container: Json) -> bool:
     return bool(container["State"]["Running"] or _MARKED.fullmatch(container["Name"]))
+
+
+def _left_behind(container: Json, staying: list[Json]) -> Iterator[str]:
+    """Yield a line for each of `staying` that shares a network with `container`."""
+
+    def networks(one: Json) -> set[str]:
+        names = (one.get("NetworkSettings") or {}).get("Networks") or ()
+        return set(names) - {"host", "bridge", "none"} if one["State"]["Running"] else set()
+
+    for other in staying:
+        for name in sorted(networks(container) & networks(other)):
+            yield (
+                f"network {name}: does not reach container {other['Name'][1:]}, which stays in "
+                "Docker; to move it, too, first add it to the compose file"
+            )
 
 
 def _unfinished(files: _Files, containers: list[Json]) -> Iterator[str]:

@@ -288,3 +288,19 @@ def test_a_note_names_a_project_on_the_same_external_network(
     docker.others.append(proxy)
     notes = obstacles.differences(docker.world(), ["blog"])
     assert sum("does not reach proxy in Docker" in note for note in notes) == count
+
+
+@pytest.mark.parametrize(
+    ("network", "runs", "count"),
+    [("blog_default", True, 1), ("blog_default", False, 0), ("host", True, 0)],
+)
+def test_a_note_names_a_container_that_stays_behind_on_a_network(
+    tmp_path: Path, network: str, runs: bool, count: int
+) -> None:
+    docker = Docker(tmp_path)
+    docker.db["NetworkSettings"] = {"Networks": {network: {}}}
+    proxy: Json = copy.deepcopy(docker.db) | {"Id": "2", "Name": "/proxy", "Mounts": []}
+    proxy["Config"]["Labels"], proxy["State"]["Running"] = {}, runs
+    docker.others.append(proxy)
+    notes = obstacles.differences(docker.world(), ["blog"])
+    assert sum("does not reach container proxy" in note for note in notes) == count
