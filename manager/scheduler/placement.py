@@ -7,7 +7,7 @@ from typing import Protocol
 
 from common.model.task import Task
 from manager.scheduler.affinity import Rule
-from manager.scheduler.filters import PORTS_TAKEN, Need, explain, filters, passes
+from manager.scheduler.filters import PORTS_TAKEN, Filter, Need, explain, filters, passes
 from manager.scheduler.node_order_cache import NodeOrderCache, OrderKey, SortedNodes
 from manager.scheduler.nodeinfo import NodeInfo, SpecKey, spec_key
 from manager.scheduler.nodeset import NodeSet
@@ -20,7 +20,7 @@ from manager.store.view import View
 # may be elsewhere. With placement preferences, all nodes are searched, to count their tasks.
 NEAR_MAX = 256
 
-_HELD_BY_TASKS = (Need.RESOURCES, Need.HOST_PORTS, Need.MAX_REPLICAS, Need.VOLUMES)
+_HELD_BY_TASKS = (Need.RESOURCES, Need.HOST_PORTS, Need.MAX_REPLICAS)
 
 
 def place(
@@ -250,6 +250,10 @@ def is_crowded_out(view: View, nodes: NodeSet, task: Task) -> bool:
     rules = () if task.node_id else nodes.placing(task.service_id).must
     own = [rule for rule in rules if rule.service_id == task.service_id]
     asked = filters(task, need, nodes, (rule for rule in rules if rule not in own))
+    asked = [each for each in asked if each.need is not Need.VOLUMES]
+    asked.append(
+        Filter(Need.VOLUMES, lambda _, at: nodes.volumes.may_find_after(old, task, at), "")
+    )
     lasting = [each for each in asked if each.need not in _HELD_BY_TASKS]
     for one in old:
         info = nodes.get(one.node_id)
@@ -257,5 +261,4 @@ def is_crowded_out(view: View, nodes: NodeSet, task: Task) -> bool:
             return False
     # With a cluster volume or a zone, the old task may also keep the new one from other nodes.
     blocks_others = mounts(task.spec) or any(rule.label or not rule.apart for rule in own)
-    elsewhere = [each for each in asked if each.need is not Need.VOLUMES]
-    return not (blocks_others and any(passes(elsewhere, info) for info in nodes.ready()))
+    return not (blocks_others and any(passes(asked, info) for info in nodes.ready()))

@@ -210,6 +210,14 @@ class VolumeSet:
         """Whether each mount of `task`, taken by itself, might get a volume on some node."""
         return all(any(map(self._is_free, self._candidates(m, {}))) for m in mounts(task.spec))
 
+    def may_find_after(self, old: Iterable[Task], task: Task, node: Node) -> bool:
+        """Whether each mount of `task` might get a volume on `node` once `old` have stopped."""
+        freed = {each.id for one in old for each in one.volumes}
+        return all(
+            any(id in freed or self._fits(id, node, mount) for id in self._candidates(mount, {}))
+            for mount in mounts(task.spec)
+        )
+
     def _is_free(self, id: str) -> bool:
         volume, users = self._volumes[id], self._users[id]
         is_taken = volume.access.sharing is Sharing.NONE and bool(users.tasks)

@@ -7,6 +7,7 @@ from common.model.node import Availability, Node
 from common.model.task import Task, TaskState
 from common.model.volume import ClusterVolume, PublishState
 from manager.scheduler.volume_set import LINGER, Use, Users, VolumeSet, can_have
+from manager.specs.unfit_nodes import CROWDED_OUT
 from tests.support import build
 from tests.unit.manager.scheduler.test_scheduler_loop import World
 
@@ -289,3 +290,19 @@ async def test_a_removed_node_is_not_asked_to_unmount_its_volume(world: World) -
     await world.end("task-db-1", TaskState.ORPHANED)
     await world.pass_time(LINGER)
     assert published(world) == {"n1": "pending-controller-unpublish"}
+
+
+@pytest.mark.parametrize(("added", "is_futile"), [("taken", True), ("free", False)])
+async def test_stopping_the_old_task_frees_only_its_own_volumes(
+    world: World, added: str, is_futile: bool
+) -> None:
+    db = build.service("db", container_spec=build.with_volumes("data"))
+    await world.put(build.node("n1", zone="a"), *map(build.volume, ("data", "taken", "free")))
+    await world.run(build.service("other", container_spec=build.with_volumes("taken")))
+    await world.run(db)
+    old = world.task("task-db-1")
+    spec = replace(old.spec, container_spec=build.with_volumes("data", added))
+    status = replace(old.status, state=TaskState.PENDING)
+    await world.put(replace(old, id="new", node_id="", volumes=(), spec=spec, status=status))
+    assert "in use" in world.task("new").status.err
+    assert world.task("new").status.err.endswith(CROWDED_OUT) is is_futile
