@@ -67,15 +67,17 @@ def is_sent_away(view: View, node_id: str, task: Task) -> bool:
     """Whether the user has told `task` to leave the directories that it has on a node.
 
     No command moves a directory, so a new constraint or node label is how the user says where it
-    is. A new role of the node says nothing about files.
+    is. A new role of the node says nothing about files. So a constraint on the role counts only
+    if earlier tasks on the node show that it is new.
     """
     node = view.get(Node, node_id)
     if node is None:
         return False
     earlier = view.find(Task, slot=(task.service_id, task.slot))
-    once_met = {text for one in earlier if one.node_id == node_id for text in constraints(one.spec)}
+    once_met = [constraints(one.spec) for one in earlier if one.node_id == node_id]
     return any(
-        text not in once_met or not text.strip().lower().startswith("node.role")
+        (once_met and not any(text in met for met in once_met))
+        or not text.strip().lower().startswith("node.role")
         for text in unmet(node, task.spec)
     )
 

@@ -57,3 +57,24 @@ async def test_a_new_constraint_for_a_role_leads_away_from_a_directory(disks: Di
     await set_role(disks, Role.MANAGER, other(home))
     await disks.update(db, constraints=["node.role==manager"])
     assert disks.where(db) == [other(home)]
+
+
+async def test_a_demoted_node_holds_a_service_without_its_earlier_tasks(disks: Disks) -> None:
+    await set_role(disks, Role.MANAGER, *NODES)
+    db = await start_with(disks, "db", CERTS, constraints=["node.role==manager"])
+    [home] = disks.where(db)
+    await set_role(disks, Role.WORKER, home)
+    await disks.update(db, replicas=0)
+    await disks.update(db, replicas=1)
+    assert disks.where(db) == []
+    assert f"waits for {home}, which does not meet" in disks.why(db)
+
+
+async def test_a_service_that_follows_a_label_is_told_where_its_files_are(disks: Disks) -> None:
+    home = other()
+    await disks.node(home, labels={"db": "yes"})
+    db = await start_with(disks, "db", CERTS, constraints=["node.labels.db==yes"])
+    await disks.node(home, labels={})
+    await disks.node(other(home), labels={"db": "yes"})
+    assert disks.where(db) == [other(home)]
+    assert f"the earlier files of its volume shop:/srv/certs are on {home}" in disks.why(db)
