@@ -45,6 +45,11 @@ class DaemonConnection:
     def connected(self) -> bool:
         return self._daemon is not None
 
+    @property
+    def is_behind(self) -> bool:
+        """Whether messages wait until the daemon has read earlier ones."""
+        return bool(self._outbox)
+
     def open(self) -> None:
         self._reactor.watch(self._server.fileno(), READ, self._accept)
 

@@ -128,9 +128,11 @@ class Shim:
         self._reactor.later(_LONELY_S, self._check_lonely)
 
     def _after_turn(self) -> None:
-        for identity in self._grown:
-            self._link.send({"event": "log", "container": identity})
-        self._grown.clear()
+        # One event for each line of output would soon fill the queue, which ends the connection.
+        if not self._link.is_behind:
+            for identity in self._grown:
+                self._link.send({"event": "log", "container": identity})
+            self._grown.clear()
         if self._link.left and self._supervisor.idle:
             self._reactor.running = False
 

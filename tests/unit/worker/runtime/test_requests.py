@@ -69,3 +69,18 @@ def test_a_list_breaks_off_the_stuck_starts_of_an_earlier_daemon() -> None:
     assert [call.args for call in send.call_args_list] == [(5, signal.SIGKILL), (6, signal.SIGKILL)]
     assert stuck.failure is not None
     shim._link.send.assert_not_called()
+
+
+def test_a_followed_log_does_not_disconnect_a_busy_daemon() -> None:
+    link = DaemonConnection(Mock(), Mock(), Mock(), Mock())
+    link._daemon = Mock()
+    shim = Mock(_link=link, _grown=set())
+    with patch.object(ipc, "send", side_effect=BlockingIOError):
+        for identity in ["loud"] * 5000 + ["quiet"]:
+            shim._grown.add(identity)
+            Shim._after_turn(shim)
+    assert link.connected
+    with patch.object(ipc, "send") as send:
+        link._flush()
+        Shim._after_turn(shim)
+    assert {call.args[1]["container"] for call in send.call_args_list} == {"loud", "quiet"}
