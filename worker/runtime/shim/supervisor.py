@@ -129,6 +129,10 @@ class Supervisor:
     def watch_oom(self, container: Container, steps: Plan) -> None:
         if (steps.resources.get("memory") or {}).get("limit"):
             container.oom = self._hierarchy.watch_oom(steps.cgroup)
+        elif self._hierarchy.version == 2:  # it also reports kills when the machine has no memory
+            with contextlib.suppress(OSError):  # the memory controller may be off
+                container.oom = self._hierarchy.watch_oom(steps.cgroup)
+        if container.oom:
             if self._hierarchy.version == 2:
                 container.oom_count = self.oom_kills(container)
             self._follow_oom(container)

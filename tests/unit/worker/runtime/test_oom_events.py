@@ -6,6 +6,7 @@ import socket
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -145,3 +146,17 @@ def test_an_oom_event_of_a_removed_cgroup_is_ignored(machine: FakeMachine) -> No
     os.close(machine.container.oom[0])
     machine.container.oom = (os.open(machine.group, os.O_RDONLY),)  # reading a directory fails, too
     assert machine.report_kills() == []
+
+
+@pytest.mark.parametrize("has_controller", [True, False])
+def test_kills_are_reported_without_a_limit(machine: FakeMachine, has_controller: bool) -> None:
+    os.close(machine.container.oom[0])
+    machine.container.oom = ()
+    if not has_controller:
+        (machine.group / "memory.events").unlink()
+    machine.shim.watch_oom(machine.container, Mock(cgroup="shoal/c1", resources={}))
+    assert bool(machine.container.oom) == has_controller
+    if has_controller:
+        machine.events(0, 1)
+        machine.kill("postgres", 7)
+        assert machine.report_kills() == [("postgres", 7)]
