@@ -96,6 +96,8 @@ class LocalVolume(msgspec.Struct, frozen=True, kw_only=True):
     obstacle: str = ""  # why the files cannot be copied to another node; "": they can be copied
     # Names of containers that use the volume, without those of tasks
     containers: tuple[str, ...] = ()
+    # Why a restore cannot replace the volume now; only set if the request has named the volume
+    swap_obstacle: str = ""
 
 
 class VolumeReply(msgspec.Struct, frozen=True, kw_only=True, tag="volume-is"):

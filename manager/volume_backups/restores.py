@@ -171,6 +171,10 @@ class Restores:
         # If the old node is lost, such a service waits until its other volumes are restored, too.
         if old.id != node.id and old.status.state is NodeState.READY:
             _check_nothing_stays(view, services.values(), volumes, old)
+        for volume in volumes:
+            found = await self._moves.disks.look(node.id, volume)
+            if found and (why := found.swap_obstacle):
+                raise Conflict(f"cannot restore volume {volume} on {name_of(node)}: {why}")
         id = self._ids.new()
         swaps = [
             VolumeSwap(

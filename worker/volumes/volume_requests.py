@@ -160,8 +160,9 @@ class VolumeRequestHandler:
             case action if action == SET_ASIDE:
                 await self._volumes.rename(request.name, request.new_name)
             case action if action == SWAP:
-                if self._volumes.has(request.name) and self._volumes.has(request.new_name):
-                    await self._check_replaceable(request.name)
+                replaces = self._volumes.has(request.name) and self._volumes.has(request.new_name)
+                if replaces and (why := await self._swap_obstacle(request.name)):
+                    raise Conflict(why)
                 await self._volumes.swap(request.name, request.new_name, request.old_name)
             case action if action == MARK:
                 await _with_progress(self._mark(request.marks), request, send)
@@ -185,16 +186,17 @@ class VolumeRequestHandler:
             raise Conflict(f"volume {name} cannot be copied: {reason}")
         return volume
 
-    async def _check_replaceable(self, name: str) -> None:
-        """Raise Conflict if a standalone container or a mount would follow the old files."""
+    async def _swap_obstacle(self, name: str) -> str:
+        """Say which standalone container or mount would follow the old files; "" if none."""
         directory = self._volumes.root / name
         if await read_in_thread(mount.holds_mounts, directory):
-            raise Conflict(
+            return (
                 f"something is mounted in {directory}, and would hide the new files after a "
                 "reboot; unmount it, and remove it from /etc/fstab"
             )
         if running := {*self._offers.running_with(name)} & {*self._containers_of(name)}:
-            raise Conflict(f"container {min(running)} runs with volume {name}; stop it first")
+            return f"container {min(running)} runs with volume {name}; stop it first"
+        return ""
 
     async def _remove(self, name: str) -> None:
         """Remove a volume if it exists."""
@@ -247,8 +249,11 @@ class VolumeRequestHandler:
             raise
 
     async def _list(self, request: VolumeRequest) -> VolumeReply:
+        swap_obstacle = ""
         if request.name:
             found = [volume] if (volume := self._volumes.record(request.name)) else []
+            if volume and volume.plain:  # others may be mounted only until their tasks stop
+                swap_obstacle = await self._swap_obstacle(volume.name)
         else:
             found = list(filter(_stays, self._volumes.records()))
         disk = await read_in_thread(os.statvfs, self._volumes.root)
@@ -260,6 +265,7 @@ class VolumeRequestHandler:
                 changed_at=sizes.get(volume.name, _UNKNOWN).changed_at,
                 obstacle=obstacle(volume),
                 containers=tuple(self._containers_of(volume.name)),
+                swap_obstacle=swap_obstacle,
             )
             for volume in found
             if self._volumes.has(volume.name)

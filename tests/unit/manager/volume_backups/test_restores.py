@@ -351,3 +351,10 @@ async def test_a_restore_does_not_make_a_file_servers_volume_local(cluster: Rest
     await mount(wal)
     with pytest.raises(Conflict, match="volume wal is not restored"):
         await cluster.restore()
+
+
+async def test_no_service_stops_for_a_volume_that_cannot_be_replaced(cluster: Restoring) -> None:
+    await cluster.service("data", "logs")
+    cluster.moving.volumes.add("n1", "logs", swap_obstacle="container shell runs")
+    with pytest.raises(Conflict, match="cannot restore volume logs on n1: container shell runs"):
+        await cluster.restores.prepare("db", "latest")

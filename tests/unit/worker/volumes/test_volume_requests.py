@@ -412,7 +412,10 @@ async def test_a_volume_is_not_replaced_under_a_container_or_a_mount(
     names = {"new_name": "restored", "old_name": "before"}
     assert (await node.ask(SWAP, "data", **names)).error.startswith(cause)
     assert (node.volumes.path("data") / "table").exists()
+    assert (await node.ask(LIST, "data")).volumes[0].swap_obstacle.startswith(cause)
     points.clear()
+    node.running = ["db.1.task"]  # the restore stops it
+    assert not (await node.ask(LIST, "data")).volumes[0].swap_obstacle
     for running in ([], ["shell"]):  # a new leader repeats the step
         node.running = running
         assert (await node.ask(SWAP, "data", **names)).is_done
