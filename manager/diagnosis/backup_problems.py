@@ -7,9 +7,11 @@ from functools import partial
 from common.model.backups import CLUSTER, REPOSITORY, BackupPlan, BackupStatus, version_of
 from common.model.base import ZERO_TIME
 from common.model.remedy import command
+from common.model.service import Service
 from manager.backups import coverage, schedule
 from manager.backups.repository import plan_of
 from manager.diagnosis.problems import Problem
+from manager.specs.local_volumes import names_of
 from manager.store.view import View
 
 LATE = dt.timedelta(hours=2)  # a backup may take this long before it counts as missing
@@ -38,6 +40,18 @@ def backup_problems(view: View, now: dt.datetime) -> Iterator[Problem]:
     for name, created_at in since.items():
         status = view.get(BackupStatus, name) or BackupStatus(id=name)
         yield from _problems(plan, status, schedule.due_at(plan, status, created_at), now)
+
+
+def backups_needed_by(view: View, service: Service) -> set[str]:
+    """Return the names of the backups whose problems affect `service`."""
+    plan = plan_of(view)
+    if plan is None:
+        return set()
+    if plan.is_recovering:  # no task starts
+        return {CLUSTER}
+    own = {name for name in names_of(service) if coverage.target_of(view, name)}
+    # A restore needs the repository, and after the loss of all machines also the cluster's state.
+    return own | {REPOSITORY, CLUSTER} if own else own
 
 
 def _problems(

@@ -12,7 +12,7 @@ from common.model.remedy import OR, command
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from manager.api.manager_status import ManagerInfo
-from manager.diagnosis.backup_problems import backup_problems
+from manager.diagnosis.backup_problems import backup_problems, backups_needed_by
 from manager.diagnosis.certificate_problems import certificate_problems, visit_problems
 from manager.diagnosis.crash_problems import crash_problems
 from manager.diagnosis.deployment_problems import deployment_problems
@@ -22,7 +22,6 @@ from manager.diagnosis.route_problems import tried_routes
 from manager.diagnosis.volume_change_problems import volume_change_problems
 from manager.history.timeline import TimelineEntry
 from manager.routes import proxy_service
-from manager.specs.local_volumes import names_of
 from manager.store.view import View
 
 
@@ -52,19 +51,20 @@ async def every_problem(
             of_proxy = [p for p in (*more, *found) if p.id == proxy.id and p.severity == "error"]
         tasks = view.find(Task, service_id=only.id)
         nodes = {task.node_id for task in tasks if task.desired_state is TaskState.RUNNING}
-        found = [problem for problem in found if _affects(problem, only, nodes)] + of_proxy
+        backups = backups_needed_by(view, only)
+        found = [one for one in found if _affects(one, only, nodes, backups)] + of_proxy
     routed = [only] if only else view.find(Service, routed=True)
     found += await request_problems(whole, routed, own_id)
     return sorted(found, key=lambda problem: problem.severity)
 
 
-def _affects(problem: Problem, service: Service, node_ids: set[str]) -> bool:
+def _affects(problem: Problem, service: Service, node_ids: set[str], backups: set[str]) -> bool:
     return (
         problem.id == service.id
         # On a full disk, a task still counts as running while its writes fail.
         or (problem.id in node_ids and problem.text == FULL_DISK)
         or (problem.kind, problem.name) == ("stack", service.spec.labels.get(STACK))
-        or (problem.kind == "backup" and problem.name in names_of(service))
+        or (problem.kind == "backup" and problem.name in backups)
         or concerns(problem.kind, problem.name, service)
     )
 

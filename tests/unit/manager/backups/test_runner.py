@@ -15,12 +15,15 @@ from common.model.caller import acting_as
 from common.model.extension_labels import STACK
 from common.model.mounts import Mount, VolumeOptions
 from common.model.node import NodeState
+from common.model.service import Service
 from common.model.task import ContainerSpec
 from common.protocol import backups as actions
 from common.protocol.local_volumes import SET_ASIDE
 from manager.access.guard import AccessGuard
 from manager.api import service_warnings
 from manager.backups import coverage, runner
+from manager.diagnosis.every_problem import every_problem
+from tests.support import build
 from tests.unit.manager.backups.repository import KIT, error_of, nodes
 from tests.unit.manager.local_volumes.disks import disks, other
 from tests.unit.manager.orchestrator.conftest import full_world
@@ -419,3 +422,30 @@ async def test_backups_continue_after_the_clock_was_far_ahead(disks, nodes, monk
     assert len(nodes.done(actions.SAVE)) == 3
     assert len(nodes.done(actions.CHECK)) == 1
     assert nodes.why() == {("/repository", "warning", "the last backup needs attention")}
+
+
+async def backup_problems_of(nodes, service):
+    view = nodes.store.view()
+    found = await every_problem(view, view, (), (), nodes.clock.now(), "m1", only=service)
+    return [one.name for one in found if one.kind == "backup"]
+
+
+@pytest.mark.parametrize("name", [CLUSTER, "/repository"])
+async def test_what_all_backups_need_concerns_the_services_with_backups(disks, nodes, name):
+    await disks.create()
+    await nodes.enable()
+    await nodes.run()
+    [db] = nodes.store.view().find(Service, name="db")
+    assert await backup_problems_of(nodes, db) == []
+    await nodes.store.update(
+        lambda tx: tx.put(replace(tx.get(BackupStatus, name), check_error="damaged"))
+    )
+    assert await backup_problems_of(nodes, db) == [name]
+    assert await backup_problems_of(nodes, build.service("web")) == []
+
+
+async def test_an_unfinished_restore_of_the_cluster_concerns_every_service(nodes):
+    await nodes.enable()
+    [plan] = nodes.store.view().find(BackupPlan)
+    await nodes.store.update(lambda tx: tx.put(replace(plan, is_recovering=True)))
+    assert await backup_problems_of(nodes, build.service("web")) == [CLUSTER]
