@@ -97,7 +97,7 @@ def enable(
         raise CliError(
             f"{error}\nKeep {file}: the repository may have its password already. The same "
             "command uses it again, also with other credentials. If the address was a mistake, "
-            "remove the file"
+            "give --kit another file"
         ) from error
     write_kit(file, kit)
     try:

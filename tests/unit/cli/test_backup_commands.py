@@ -131,6 +131,14 @@ def test_whatever_happens_the_kit_opens_the_repository(daemon, seed):
             assert read_kit("kit").repository.password == daemon.password
 
 
+def test_a_refusal_does_not_advise_to_remove_the_kit_of_a_lost_cluster(daemon):
+    enable(secret="right")
+    daemon.kit = None
+    shown = enable(secret="wrong")
+    assert "remove" not in shown
+    assert "give --kit another file" in shown
+
+
 def test_another_kit_is_never_overwritten(daemon):
     enable("/mnt/a")
     first = Path("kit").rename("first")
