@@ -9,7 +9,12 @@ from typing import TYPE_CHECKING
 
 import click
 
-from cli.commands.volumes.volume_moves import allow_empty_option, detach_option, to_option
+from cli.commands.volumes.volume_moves import (
+    allow_empty_option,
+    detach_option,
+    not_empty,
+    to_option,
+)
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError
 from cli.output.command import output_option, pass_client
@@ -197,6 +202,7 @@ def check(client: Client, names: tuple[str, ...]) -> None:
 @click.option(
     "--version",
     default="latest",
+    callback=not_empty,
     show_default=True,
     help="Version that `shoal backup ls NAME` shows, the start of one, such as a date, or the id "
     "of a snapshot.",
@@ -206,7 +212,7 @@ def check(client: Client, names: tuple[str, ...]) -> None:
     "--from",
     "source",
     metavar="STACK|VOLUME",
-    default="",
+    callback=not_empty,
     help="Take the backup of this other stack or volume, such as for staging.",
 )
 @allow_empty_option

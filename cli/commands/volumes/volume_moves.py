@@ -24,6 +24,13 @@ allow_empty_option = click.option(
 )
 
 
+def not_empty(ctx: click.Context, param: click.Parameter, value: str | None) -> str:
+    """Refuse an empty value, as of an unset variable: the daemon would restore another backup."""
+    if value is not None and not value.strip():
+        raise click.BadParameter("it is empty; give a value, or leave the option out", ctx, param)
+    return value or ""
+
+
 @click.command()
 @click.option(
     "--from",
@@ -54,6 +61,7 @@ def move(client: Client, source: str, detach: bool, name: str, node: str) -> Non
 @click.option(
     "--version",
     default="latest",
+    callback=not_empty,
     show_default=True,
     help=(
         "Version to restore, such as the id of a snapshot; the restore command gets it "

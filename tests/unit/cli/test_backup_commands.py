@@ -222,6 +222,17 @@ def test_restore_sends_its_flags(daemon):
     ]
 
 
+@pytest.mark.parametrize("value", ["", " "])
+@pytest.mark.parametrize(
+    ("group", "flag"), [("backup", "--version"), ("backup", "--from"), ("volume", "--version")]
+)
+def test_an_unset_variable_does_not_choose_the_backup(daemon, group, flag, value):
+    result = CliRunner().invoke(entry.shoal, [group, "restore", flag, value, "db"])
+    assert not daemon.asked
+    assert result.exit_code == 2
+    assert "is empty" in result.output
+
+
 def test_ls_shows_last_backups_errors_and_what_is_not_covered(daemon):
     made_at = dt.datetime.now(dt.UTC) - dt.timedelta(hours=5, minutes=30)
     status = BackupStatus(id="data", made_at=made_at, size=2000, error="full")
