@@ -7,11 +7,13 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from common.clock import SystemClock
 from common.config import DaemonConfig, load
 from common.errors import Invalid, ShoalError
 from node.daemon_directories import make_directories, only_daemon
-from node.host.address import bind, listening, machine_interfaces, split_port
+from node.host.address import advertised, bind, listening, machine_interfaces, split_port
 from node.listeners.api_sockets import TCP, UNIX, open_sockets, tcp_address
 from node.listeners.tls_transport import server_context
 from node.worker import Worker
@@ -74,6 +76,8 @@ def _check(
             (opened,) = open_sockets((host,), new.socket_group)
             Path(opened.getsockname()).unlink(missing_ok=True)
             opened.close()
+    if cluster_listener:
+        _check_own_addresses(new, old)
     before = list(_ports(old, cluster_listener))
     if cluster_listener and new.listen_addr and new.listen_addr != old.listen_addr:
         host, port = listening(new.listen_addr, new.listen_port, machine_interfaces())
@@ -90,6 +94,15 @@ def _check(
             bind(listening(new.access_addr, 1, machine_interfaces())[0], 0).close()
         except Invalid as error:
             raise Invalid(f"access_addr: {error}") from error
+
+
+def _check_own_addresses(new: DaemonConfig, old: DaemonConfig) -> None:
+    """Raise Invalid if a changed setting names no address at which others could reach the node."""
+    for name in ("advertise_addr", "data_path_addr"):
+        if (given := getattr(new, name)) not in ("", getattr(old, name)):
+            # An interface may have several addresses, of which the node keeps its present one.
+            choices = [replace(one, addresses=one.addresses[:1]) for one in machine_interfaces()]
+            advertised(given, new.listen_port, choices, name)
 
 
 def _real_path(host: str) -> str:

@@ -13,6 +13,7 @@ from common.config import DaemonConfig
 from common.errors import Invalid
 from node.daemon import Daemon
 from node.daemon_directories import only_daemon
+from node.host.address import Interface
 from node.settings_check import check
 from tests.support.certificates import Authority
 from tests.unit.node.test_api_tls import settings
@@ -137,3 +138,17 @@ def test_a_new_access_address_must_belong_to_the_machine(tmp_path: Path, address
         run(tmp_path, wrong, {})
     run(tmp_path, wrong, wrong)
     run(tmp_path, {"access_addr": "127.0.0.1"}, wrong)
+
+
+@pytest.mark.parametrize("setting", ["advertise_addr", "data_path_addr"])
+def test_a_new_address_of_a_node_must_be_usable(
+    tmp_path: Path, taken: str, monkeypatch: pytest.MonkeyPatch, setting: str
+) -> None:
+    """A manager that listens at its advertised address would not start again."""
+    floating = Interface(name="eth0", addresses=("192.0.2.5", "192.0.2.6"))
+    monkeypatch.setattr("node.settings_check.machine_interfaces", lambda: [floating])
+    for wrong in ("eht0", "node1.example.com", "0.0.0.0"):
+        with pytest.raises(Invalid, match=f"{setting} = '{wrong}'"):
+            run(tmp_path, {setting: wrong}, {}, taken)
+    for usable in ("wg0", "eth0", "203.0.113.1", ""):  # unchanged; its own; of a router; unset
+        run(tmp_path, {setting: usable}, {setting: "wg0"}, taken)
