@@ -3,7 +3,7 @@ groups:
   - name: shoal
     rules:
       - alert: ShoalReplicasMissing
-        expr: max by (service, stack) (shoal_service_replicas_wanted) - max by (service, stack) (shoal_service_replicas_running) > 0
+        expr: max by (service, stack) (shoal_service_replicas_wanted - shoal_service_replicas_running) > 0
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -48,8 +48,12 @@ groups:
           summary: "The cluster has no leader"
           description: "Services run on, but nothing can be changed and failed tasks are not replaced"
 
+      # A container that is killed before its first scrape shows no increase.
       - alert: ShoalContainerOutOfMemory
-        expr: increase(shoal_container_oom_kills_total[10m]) > 0
+        expr: |
+          increase(shoal_container_oom_kills_total[10m]) > 0
+            or (shoal_container_oom_kills_total > 0 unless shoal_container_oom_kills_total offset 10m)
+              and on (job, instance) up offset 10m == 1
         labels: {severity: warning}
         annotations:
           summary: "Container {{ $labels.container }} ran out of memory"

@@ -126,18 +126,53 @@ async def test_promtool_finds_no_error_in_the_metrics(daemon):
 
 
 @pytest.mark.skipif(not shutil.which("promtool"), reason="promtool is missing: install prometheus")
-def test_the_alert_for_the_leader_also_fires_if_no_manager_runs(tmp_path):
-    """A manager that is locked, or whose disk is full, reports no metrics of the cluster."""
-    firing = 'count(ALERTS{alertname="ShoalNoLeader",alertstate="firing"}) or vector(0)'
+@pytest.mark.parametrize(
+    ("alert", "series", "cases"),
+    [
+        pytest.param(
+            "ShoalNoLeader",
+            ["swarm_manager_leader"],
+            {("1x15",): 0, ("1 0x14",): 1, ("1x11 stale",): 1},
+            id="a locked manager reports no metrics of the cluster",
+        ),
+        pytest.param(
+            "ShoalContainerOutOfMemory",
+            ['up{instance="a"}', 'shoal_container_oom_kills_total{instance="a",container="db"}'],
+            {
+                ("1x15", "_x12 1x3"): 1,
+                ("1x15", "_x12 0 1x2"): 1,
+                ("1x15", "_x12 0x3"): 0,
+                ("1x15", "1x15"): 0,
+                ("0x11 1x3", "_x12 1x3"): 0,  # the kill may be old
+            },
+            id="a container is killed before its first scrape",
+        ),
+        pytest.param(
+            "ShoalReplicasMissing",
+            [
+                f'shoal_service_replicas_{name}{{instance="{manager}",service="web"}}'
+                for manager in "ab"
+                for name in ("wanted", "running")
+            ],
+            {("3x15", "0x15", "3x15", "3x15"): 1, ("2x15", "2x15", "3x15", "3x15"): 0},
+            id="a manager that is cut off reports old figures",
+        ),
+    ],
+)
+def test_an_alert_fires(tmp_path, alert, series, cases):
+    """`cases` has the values of `series` in each minute, and the number of alerts at the end."""
+    firing = f'count(ALERTS{{alertname="{alert}",alertstate="firing"}}) or vector(0)'
     tests = [
         {
             "interval": "1m",
-            "input_series": [{"series": "swarm_manager_leader", "values": leads}],
+            "input_series": [
+                {"series": name, "values": row} for name, row in zip(series, rows, strict=True)
+            ],
             "promql_expr_test": [
-                {"expr": firing, "eval_time": "4m", "exp_samples": [{"labels": "{}", "value": n}]}
+                {"expr": firing, "eval_time": "15m", "exp_samples": [{"labels": "{}", "value": n}]}
             ],
         }
-        for leads, n in (("1 1", 0), ("1 0", 1), ("1 stale", 1))
+        for rows, n in cases.items()
     ]
     rules, path = Path(__file__).parents[4] / "docs/monitoring/alerts.yml", tmp_path / "test.yml"
     path.write_text(json.dumps({"rule_files": [str(rules)], "tests": tests}))
