@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
-from common.model.base import Object
+from common.model.base import ZERO_TIME, Object
 from common.model.cluster import Cluster
 from common.model.node import Node
 from common.model.service import Service
@@ -295,6 +295,8 @@ class Scheduler:
 
     def _take(self, tx: Tx) -> Iterable[Task]:
         ids = list(itertools.islice(self._dirty, TASKS_PER_TX))
+        # The room that an update makes is for the new task of that slot, whoever else waits.
+        ids.sort(key=lambda id: _made_room_at(tx, id), reverse=True)
         for id in ids:
             if tx.is_full:
                 return
@@ -379,6 +381,16 @@ def _group(task: Task) -> GroupKey:
     """
     alone = "" if task.service_id and task.spec_version is not None else task.id
     return spec_key(task), alone
+
+
+def _made_room_at(view: View, id: str) -> dt.datetime:
+    """Return when a task of the same slot was last stopped, if the task `id` has found no node."""
+    task = view.get(Task, id)
+    if task is None or not task.status.err or not task.service_id:
+        return ZERO_TIME
+    slot = view.find(Task, slot=(task.service_id, task.slot or task.node_id))
+    stopped = (old for old in slot if old.node_id and not old.desired_state.to_run)
+    return max((old.updated_at for old in stopped), default=ZERO_TIME)
 
 
 def _may_have_data(view: View, task: Task) -> bool:

@@ -327,3 +327,13 @@ async def test_a_paused_update_stops_no_old_task_to_make_room(full_world: World)
     full_world.agents.fails.clear()
     await full_world.update(web)
     await full_world.all_running(web, 1, "web:2")
+
+
+async def test_the_room_of_an_old_task_goes_to_its_successor(full_world: World) -> None:
+    size: dict[str, Any] = {"constraints": ["node.id==n1"], "memory": 6 * build.GIB}
+    web = await full_world.create(**size)
+    await full_world.all_running(web, 1)
+    await full_world.create("other", **size)
+    await asyncio.sleep(10)
+    await full_world.update(web, image="web:2")
+    await full_world.all_running(web, 1, "web:2")
