@@ -38,6 +38,7 @@ from manager.orchestrator.reconcile_state import (
     TaskPlan,
     default_log_driver,
     is_active,
+    is_unassigned,
     node_is_down,
 )
 from manager.orchestrator.replicated import ReplicatedMode
@@ -396,6 +397,9 @@ def plan(
         _release(context, task_plan)
         restart.start_delayed(context, task_plan, start_first=True)
         return context.service
+    if update.is_under_way(context.service) and not task_plan.is_part:
+        is_unplaced = all(map(is_unassigned, filter(is_active, task_plan.tasks())))
+        context = dataclasses.replace(context, is_unplaced=is_unplaced)
     judged = update.check_failures(
         context, task_plan, functools.partial(check_way_back, view, context.service)
     )

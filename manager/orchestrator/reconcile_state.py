@@ -37,6 +37,7 @@ class ServiceContext:
       there was no such report. It has only the tasks whose end this leader has seen
     - `before`: while an update is paused or waits for a migration, the same data with the service
       from before the update; None if that spec cannot be used any more
+    - `is_unplaced`: True if an update is in progress, and no task that should run has a node
     """
 
     service: Service
@@ -48,6 +49,7 @@ class ServiceContext:
     waits_for: str = ""
     update_waits_for: str = ""
     before: "ServiceContext | None" = None
+    is_unplaced: bool = False
 
     def after(self, task: Task | None) -> "ServiceContext":
         """Return the context for the next task in the slot of `task`.

@@ -47,7 +47,9 @@ from manager.orchestrator.reconcile_state import (
     has_exited,
     is_active,
     is_unassigned,
+    node_is_drained,
 )
+from manager.scheduler.scheduler import CLOSED_MESSAGE
 from manager.specs import defaults
 from manager.specs.defaults import UpdateRules
 from manager.specs.revisions import FAILED_UPDATE, restored_spec, with_revision
@@ -328,7 +330,7 @@ def _is_busy(context: ServiceContext, task_plan: TaskPlan, slot: Slot, since: dt
     time at which the task counts as failed.
 
     Return False if the new task failed, because `check_failures` handles this. Also return False if
-    the slot had no task before, and its new task still waits for a node.
+    the task has no node, and the update skips it (see `_is_awaited`).
     """
     clean = _clean(context, slot)
     if not clean or _failure(context, slot) is not None:
@@ -340,7 +342,7 @@ def _is_busy(context: ServiceContext, task_plan: TaskPlan, slot: Slot, since: dt
             return False
         task_plan.wake(done)
         return True
-    if not _is_awaited(context.service, slot, task):
+    if not _is_awaited(context, slot, task):
         return False
     # A task that waits for another service never counts as failed, so its time may have passed.
     if (overdue_at := _overdue_at(task, since)) > context.now:
@@ -442,7 +444,7 @@ def _is_overdue(context: ServiceContext, slot: Slot, task: Task) -> bool:
         task.desired_state <= TaskState.RUNNING
         and task.status.state < TaskState.RUNNING
         and not task.waits_for
-        and _is_awaited(context.service, slot, task)
+        and _is_awaited(context, slot, task)
         and (
             _overdue_at(task, _started(context.service)) <= context.now
             or task.status.message == port_wait.OVERDUE
@@ -460,15 +462,32 @@ def _progress_limit(task: Task) -> dt.timedelta:
     return PROGRESS_LIMIT + restart.stop_limit(task) - restart.STOP_LIMIT
 
 
-def _is_awaited(service: Service, slot: Slot, task: Task) -> bool:
-    """Whether `task` has a node, or replaces another task.
+def _is_awaited(context: ServiceContext, slot: Slot, task: Task) -> bool:
+    """Whether the update has to see `task` run.
 
-    A rollback or a rebalancing tries no new spec, so it skips tasks that had no node before it.
+    It skips a replica that would have no node without the update either, as when a node is down,
+    provided that other replicas can try the spec. A rollback or a rebalancing tries no new spec, so
+    it skips all tasks that had no node before it.
     """
     if task.status.state.has_node:
         return True
+    service, since = context.service, _started(context.service)
     is_proven = is_rolling_back(service) or (service.update_status or UpdateStatus()).rebalancing
-    return len(slot.tasks) > 1 and not (is_proven and task.created_at < _started(service))
+    if len(slot.tasks) == 1 or (is_proven and task.created_at < since):
+        return False
+    fits_nowhere = task.status.state is TaskState.PENDING and task.status.err
+    if not fits_nowhere or task.desired_state is TaskState.READY or context.is_unplaced:
+        return True
+    return any(_gives_way(context, old, min(since, task.created_at)) for old in slot.tasks)
+
+
+def _gives_way(context: ServiceContext, task: Task, since: dt.datetime) -> bool:
+    """Whether `task` has a place on a working node, or was stopped there after `since`."""
+    if is_unassigned(task) or task.status.message == CLOSED_MESSAGE or has_exited(task):
+        return False
+    if node_is_drained(context.node(task.node_id)):
+        return False
+    return not task.status.state.has_ended or task.updated_at >= since
 
 
 def _reason(task: Task) -> str:
@@ -548,8 +567,7 @@ def _without_place(context: ServiceContext, task_plan: TaskPlan, busy: Iterable[
                 continue
             if task.status.err:
                 return f"waits for task {context.service.spec.name}.{slot.key}: {task.status.err}"
-            if (soon := deadline(context.now, task.created_at, REASON_AFTER)) is not None:
-                task_plan.wake(soon)
+            task_plan.wake(context.now + REASON_AFTER)
     return ""
 
 

@@ -11,7 +11,7 @@ from common.ids import Ids
 from common.model.mounts import DriverConfig, Mount, VolumeOptions
 from common.model.network import Network
 from common.model.node import Availability, Node, NodeState
-from common.model.service import EndpointSpec, ReplicatedService, ServiceMode, UpdateConfig
+from common.model.service import EndpointSpec, ReplicatedService, Service, ServiceMode, UpdateConfig
 from common.model.task import (
     ContainerSpec,
     Placement,
@@ -28,6 +28,7 @@ from tests.support.fake_agents import image_of, running, until
 from tests.unit.manager.orchestrator.conftest import World
 
 ELSEWHERE = VolumeOptions(driver_config=DriverConfig(name="elsewhere"))
+NOWHERE = Placement(constraints=("node.id==mistyped",))
 
 
 async def test_a_service_is_created_updated_moved_and_removed(full_world: World) -> None:
@@ -337,3 +338,61 @@ async def test_the_room_of_an_old_task_goes_to_its_successor(full_world: World) 
     await asyncio.sleep(10)
     await full_world.update(web, image="web:2")
     await full_world.all_running(web, 1, "web:2")
+
+
+@pytest.mark.parametrize("at_once", [1, 2])
+@pytest.mark.parametrize("lost", ["n1", "n3"])
+@pytest.mark.parametrize(
+    "limit",
+    [
+        {"max_replicas": 1},
+        {"memory": 6 * build.GIB},
+        {"ports": [PortConfig(target_port=80, published_port=80, publish_mode="host")]},
+    ],
+)
+async def test_updates_and_rollbacks_pass_a_replica_without_a_node(
+    full_world: World, limit: dict[str, Any], lost: str, at_once: int
+) -> None:
+    config = UpdateConfig(failure_action="rollback", parallelism=at_once)
+    web = await full_world.create(replicas=3, update=config, **limit)
+    await full_world.all_running(web, 3)
+    await full_world.node(lost, state=NodeState.DOWN)
+    await full_world.all_running(web, 2)
+
+    async def ends(state: str, image: str) -> None:
+        def is_over(view: View) -> bool:
+            assert len(running(view.find(Task))) >= 2 - at_once
+            status = view.find(Service)[0].update_status
+            return status is not None and status.state == state
+
+        await until(full_world.store, is_over, state)
+        assert full_world.images(web) == [image] * 2
+
+    await full_world.update(web, image="web:2")
+    await ends("completed", "web:2")
+    web = full_world.services.get(web.id)
+    await full_world.services.update(web.id, web.version.index, web.spec, rollback="previous")
+    await ends("rollback_completed", "web:1")
+    full_world.agents.fails["web:3"] = TaskState.FAILED
+    await full_world.update(web, image="web:3")
+    await ends("rollback_completed", "web:1")
+    await full_world.update(web, image="web:4", task={"placement": NOWHERE})
+    await ends("rollback_completed", "web:1")
+    await full_world.node(lost, state=NodeState.READY)
+    await full_world.all_running(web, 3, "web:1")
+
+
+async def test_a_global_update_passes_a_node_that_had_no_room(full_world: World) -> None:
+    await full_world.all_running(await full_world.create("db", memory=6 * build.GIB), 1)
+    web = await full_world.create(global_=True, memory=3 * build.GIB)
+    await full_world.all_running(web, 2)
+    await full_world.update(web, image="web:2")
+    await full_world.state(web, "completed")
+    assert full_world.images(web) == ["web:2"] * 2
+
+
+async def test_an_update_does_not_complete_if_no_task_has_a_node(full_world: World) -> None:
+    web = await full_world.create(replicas=2, constraints=NOWHERE.constraints)
+    await asyncio.sleep(10)
+    await full_world.update(web, image="web:2")
+    await full_world.state(web, "paused")
