@@ -256,13 +256,16 @@ class Swarm(LocalNodeState):
 
     @contextlib.contextmanager
     def joining(self) -> Iterator[None]:
-        """Report the node as pending within this context, until its agent has a session."""
+        """Report the node as pending until its agent has a session, even after this context."""
         self.phase = Joining(None)
         try:
             yield
         finally:
             if isinstance(self.phase, Joining):
-                self.phase = Active(self.member) if self.member else Inactive()
+                if self.member is None:
+                    self.phase = Inactive()
+                elif self.member.welcomed.is_set():
+                    self.phase = Active(self.member)
 
     async def wait_leader(self, member: ClusterMembership) -> None:
         """Wait until the cluster of `member` has a leader. Raises Unavailable."""

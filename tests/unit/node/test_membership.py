@@ -273,8 +273,8 @@ async def test_a_demoted_node_forgets_its_raft_id_when_its_disk_has_space_again(
     assert found[0].raft_id == ""
 
 
-@pytest.mark.parametrize(("is_admitted", "then"), [(False, "inactive"), (True, "active")])
-async def test_a_node_is_pending_only_while_it_joins(
+@pytest.mark.parametrize(("is_admitted", "then"), [(False, "inactive"), (True, "pending")])
+async def test_a_node_that_joins_is_pending_until_its_first_session(
     deps: MembershipDeps, is_admitted: bool, then: str
 ) -> None:
     swarm = Swarm(deps, no_work)
@@ -283,6 +283,9 @@ async def test_a_node_is_pending_only_while_it_joins(
             swarm.run(ClusterMembership(deps, STATE, HELD))
         assert swarm.state == "pending"
     assert swarm.state == then
+    if swarm.member is not None:
+        swarm.member.welcomed.set()
+        assert swarm.state == "active"
     await swarm.close()
 
 
