@@ -61,6 +61,8 @@ def readdressed(
     host, port = split_port(state.address, config.listen_port, "address")
     if is_listen_asked(asked.listen_addr):
         listen = listen_address(asked.listen_addr, config, interfaces)
+        if listen[0] != "0.0.0.0" and not is_here(listen[0], interfaces):
+            raise Invalid(f"cannot listen on {listen[0]}: it is not an address of this machine")
         port = listen[1] if is_here(host, interfaces) else port
         state = replace(state, listen=join_address(*listen), address=join_address(host, port))
         state = replace(state, listen_interface=interface_in(asked.listen_addr, interfaces))

@@ -59,3 +59,8 @@ def test_the_same_address_for_both_purposes_moves_for_both() -> None:
 def test_a_port_at_which_the_node_does_not_listen_is_refused() -> None:
     with pytest.raises(Invalid, match="listens on port 2377"):
         after_command(stored_identity(), DaemonConfig(), advertise_addr="192.0.2.3:2378")
+
+
+def test_a_listen_address_that_the_machine_lacks_is_refused() -> None:
+    with pytest.raises(Invalid, match="not an address of this machine"):
+        after_command(stored_identity(), DaemonConfig(), listen_addr=ROUTER)
