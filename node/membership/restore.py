@@ -14,7 +14,7 @@ from common.config import DaemonConfig, Proxies
 from common.crypto import der, tls
 from common.crypto.csr import new_csr
 from common.crypto.tls import MANAGER, Credentials, Identity, fingerprint
-from common.errors import ShoalError
+from common.errors import Invalid, ShoalError
 from common.ids import Ids
 from common.model.base import Model
 from common.model.node import ManagerStatus, Node, NodeSpec, Role
@@ -103,7 +103,14 @@ async def _make_credentials(
         )
     finally:
         await client.close()
-    return Credentials(root=root, certificate=issued.certificate.encode(), key=key)
+    made = Credentials(root=root, certificate=issued.certificate.encode(), key=key)
+    try:
+        await read_in_thread(tls.inspect, made)
+    except tls.Expired as error:  # its advice is for a node in a cluster
+        raise Invalid(
+            "the root certificate in the backup has expired, or this machine's clock is wrong"
+        ) from error
+    return made
 
 
 def _lost_managers(backup: Backup) -> list[LostManager]:

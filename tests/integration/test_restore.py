@@ -4,6 +4,7 @@ Certificates and Raft logs are real, and everything runs on loopback.
 """
 
 import asyncio
+import datetime as dt
 import io
 import random
 from pathlib import Path
@@ -135,3 +136,18 @@ async def test_managers_with_a_newer_root_than_the_backup_are_noticed(tmp_path: 
         await leave_cluster(first.swarm, force=True)
         await first.init()
         assert (await restore_plan(new.swarm, backup, asked(new))).against == ()
+
+
+async def test_a_root_that_is_not_valid_now_prevents_the_restore(tmp_path: Path) -> None:
+    async with machines(tmp_path, 2) as (old, new):
+        await old.init()
+        (cluster,) = old.store.view().find(Cluster)
+        root, key = certificates.new_root(cluster.id, old.clock.now() + dt.timedelta(days=9))
+        ca = replace(cluster.root_ca, certificate=root.decode(), key=key.decode())
+        await old.store.update(lambda tx: tx.put(replace(tx.find(Cluster)[0], root_ca=ca)))
+        backup = await backed_up(old, old)
+        await old.swarm.close()
+        assert "clock" in "".join((await restore_plan(new.swarm, backup, asked(new))).against)
+        with pytest.raises(Conflict, match="clock"):
+            await restore_cluster(new.swarm, backup, asked(new))
+        assert IdentityFiles(new.directory).load() is None
