@@ -287,3 +287,13 @@ async def test_a_removed_node_with_an_expired_certificate_gets_no_session(tmp_pa
         await worker.restart()
         await until("it says so", lambda: worker.swarm.state == "error")
         assert f"{node} was removed from the cluster" in worker.swarm.error
+
+
+async def test_a_manager_gives_its_own_certificate_the_clusters_lifetime(tmp_path: Path) -> None:
+    async with machines(tmp_path, 1) as (machine,):
+        await machine.init(spec=ClusterSpec(ca_config=CAConfig(node_cert_expiry=86400 * 10**9)))
+        await expire(machine, machine)
+        await machine.restart()
+        assert machine.swarm.member is not None
+        made = machine.swarm.member.trust.certificate
+        assert made.not_after - made.not_before == dt.timedelta(days=1) + certificates.BACK_DATE

@@ -5,6 +5,7 @@ itself. Otherwise, a cluster could never start again after it was off for longer
 of its certificates.
 """
 
+import datetime as dt
 import logging
 
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
@@ -48,7 +49,10 @@ async def create_credentials(
     ca, identity = clusters[0].root_ca, Identity(node.id, MANAGER, state.cluster_id)
     key, request = await run_in_process(new_csr)
     signer = ca.certificate.encode(), ca.key.encode()
-    certificate = await run_in_process(certificates.sign, *signer, request, identity, clock.now())
+    life = dt.timedelta(microseconds=clusters[0].spec.ca_config.node_cert_expiry / 1000)
+    certificate = await run_in_process(
+        certificates.sign, *signer, request, identity, clock.now(), life
+    )
     made = Credentials(root=ca.trusted.encode(), certificate=certificate, key=key)
     await read_in_thread(inspect, made)  # with a wrong clock, not even the root is valid
     await run_in_thread_shielded(files.save_credentials, made, sealed=True)
