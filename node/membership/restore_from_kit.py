@@ -81,6 +81,8 @@ class KitRestore:
 
         backup = replace(found.backup, recovering=plan)
         await self._say(f"it has {found.described}")
+        for note in cluster_files.lack_notes(found.lacking):
+            await self._say(f"warning: {note}")
         if not dry_run:
             await restore_cluster(self._swarm, backup, asked, keep_images)
         elif against := (await restore_plan(self._swarm, backup, asked)).against:

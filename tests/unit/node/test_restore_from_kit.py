@@ -1,0 +1,24 @@
+"""Tests what a restore from a recovery kit tells the user."""
+
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from common.docker.image_reference import parse
+from node.membership import restore_from_kit
+from node.membership.addresses.requests import InitRequest
+from node.membership.cluster_files import Contents
+from tests.unit.node.test_restore_crash import backup
+
+
+async def test_a_dry_run_names_the_images_that_the_backup_lacks(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(restore_from_kit, "restore_plan", AsyncMock(return_value=Mock(against=())))
+    found, say = (
+        Contents(await backup(), Mock(), [], [parse(f"web@sha256:{'a' * 64}")]),
+        AsyncMock(),
+    )
+    restore = restore_from_kit.KitRestore(swarm=Mock(), restic=Mock(), images=Mock(), say=say)
+    await restore._continue(found, Mock(), InitRequest(), dry_run=True)
+    assert say.call_args.args[0].startswith("warning: the backup lacks 1 built image")
