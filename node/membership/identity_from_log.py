@@ -1,8 +1,5 @@
 """Finds a manager's node id and addresses in its Raft log, when `state.json` is lost."""
 
-from collections.abc import Sequence
-from ipaddress import IPv4Address
-
 from common.asyncio_tasks import read_in_thread
 from common.clock import Clock
 from common.errors import Invalid
@@ -14,8 +11,8 @@ from manager.raft.recover_cluster import load_state
 from manager.raft.storage import FileDisk
 from manager.raft.wal_segments import owner_of
 from manager.store.store import Store
-from node.host.address import Interface, join_address, machine_interfaces, split_port
-from node.membership.addresses.asked_addresses import is_here
+from node.host.address import join_address, machine_interfaces, split_port
+from node.membership.addresses.asked_addresses import is_here, is_translated
 from node.membership.credentials.identity import IdentityFiles, NodeIdentity
 
 
@@ -45,7 +42,7 @@ async def rebuild_identity(files: IdentityFiles, clock: Clock, trouble: Invalid)
     # Where the user asked to listen is lost, and it may not have been everywhere. But `host` may
     # belong to a router.
     interfaces = await read_in_thread(machine_interfaces)
-    behind_nat = data_address == host and _is_translated(host, interfaces)
+    behind_nat = data_address == host and is_translated(host, interfaces)
     is_own = (data_address == host and not behind_nat) or is_here(host, interfaces)
     return NodeIdentity(
         node_id=own.node_id,
@@ -59,13 +56,3 @@ async def rebuild_identity(files: IdentityFiles, clock: Clock, trouble: Invalid)
         raft_id=raft_id,
         behind_nat=behind_nat,
     )
-
-
-def _is_translated(host: str, interfaces: Sequence[Interface]) -> bool:
-    """Whether `host` is public, and the machine has only private addresses, as behind 1:1 NAT.
-
-    A private `host` that the machine lacks more likely belongs to a VPN that starts late.
-    """
-    own = [IPv4Address(address) for one in interfaces for address in one.addresses]
-    is_online = any(one.leads_out and one.addresses for one in interfaces)
-    return is_online and IPv4Address(host).is_global and not any(one.is_global for one in own)

@@ -28,7 +28,7 @@ from common.config import DaemonConfig
 from common.errors import Invalid
 from common.protocol.dispatcher import Manager
 from node.host.address import Interface, advertised, join_address, listening, preferring, split_port
-from node.membership.addresses.asked_addresses import check_port, is_here
+from node.membership.addresses.asked_addresses import check_port, is_here, is_translated
 from node.membership.credentials.identity import NodeIdentity
 
 
@@ -56,13 +56,17 @@ def moved(
     home = next((one for one in interfaces if new_host in one.addresses), None)
     first = state.first_address or ("" if is_here(host, interfaces) else state.address)
     overlay = _data_address(state, config, interfaces, new_host, towards_managers)
+    is_own = is_here(new_host, interfaces) or (new_host == host and was_here(state))
+    # As for `swarm join`, the public address for both purposes stands for 1:1 NAT.
+    asks_nat = config.data_path_addr == new_host and not is_own
+    behind_nat = state.behind_nat or (asks_nat and is_translated(new_host, interfaces))
     found = replace(
         state,
         address=address,
         data_address=overlay,
-        behind_nat=state.behind_nat and not is_here(overlay, interfaces),
+        behind_nat=behind_nat and not is_here(overlay, interfaces),
         listen=listen,
-        has_own_address=is_here(new_host, interfaces) or (new_host == host and was_here(state)),
+        has_own_address=is_own,
         managers=with_own_address(state.managers, state.node_id, address),
         first_address="" if host_of(first) == new_host else first,
         hardware=state.hardware or hardware_of(interfaces),

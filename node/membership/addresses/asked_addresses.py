@@ -88,6 +88,20 @@ def is_here(address: str, interfaces: Sequence[Interface]) -> bool:
     return is_loopback or any(address in one.addresses for one in interfaces)
 
 
+def is_translated(host: str, interfaces: Sequence[Interface]) -> bool:
+    """Whether `host` is public, and the machine has only private addresses, as behind 1:1 NAT.
+
+    A private `host` that the machine lacks more likely belongs to a VPN that starts late.
+    """
+    own = [ipaddress.IPv4Address(address) for one in interfaces for address in one.addresses]
+    is_online = any(one.leads_out and one.addresses for one in interfaces)
+    return (
+        is_online
+        and ipaddress.IPv4Address(host).is_global
+        and not any(one.is_global for one in own)
+    )
+
+
 def addresses(
     asked: InitRequest | JoinRequest,
     config: DaemonConfig,

@@ -208,3 +208,16 @@ def test_a_new_listen_port_stays_if_an_interface_was_advertised_with_its_port() 
     for _ in range(2):
         state = follow(state, on("192.0.2.3"), listen_addr="0.0.0.0:2378")
         assert state.address == "192.0.2.3:2378"
+
+
+def test_the_settings_move_a_node_to_its_public_address_behind_nat() -> None:
+    public, private = "11.0.0.1", on("10.0.0.5")
+    both = {"advertise_addr": public, "data_path_addr": public}
+    found = stored_identity("10.0.0.5:2377", "10.0.0.5")
+    for _ in range(2):
+        found = follow(found, private, **both)
+        assert (found.data_address, found.behind_nat) == (public, True)
+        assert missing(found, private) == []
+    late = follow(stored_identity(f"{public}:2377", public), private, **both)
+    assert not late.behind_nat
+    assert missing(late, private)
