@@ -107,10 +107,11 @@ def listen_address(
 def missing(state: NodeIdentity, interfaces: Sequence[Interface]) -> list[str]:
     """Return a sentence for each address of the node that its machine does not have now."""
     settings: dict[str, list[str]] = {}
+    of_router = (host_of(state.address), state.data_path) if state.behind_nat else ()
     for setting, address in (
         ("advertise_addr", host_of(state.address) if was_here(state) else ""),
         ("listen_addr", host_of(state.listen)),
-        ("data_path_addr", "" if state.behind_nat else state.data_address),
+        ("data_path_addr", "" if state.data_address in of_router else state.data_address),
     ):
         if address not in ("", "0.0.0.0") and not is_here(address, interfaces):
             settings.setdefault(address, []).append(setting)

@@ -221,3 +221,9 @@ def test_the_settings_move_a_node_to_its_public_address_behind_nat() -> None:
     late = follow(stored_identity(f"{public}:2377", public), private, **both)
     assert not late.behind_nat
     assert missing(late, private)
+
+
+def test_a_node_behind_nat_reports_a_data_path_address_that_it_lacks() -> None:
+    before = stored_identity(advertise="192.0.2.3", data_path="192.0.2.3", has_own_address=False)
+    found = follow(replace(before, behind_nat=True), on("10.0.0.5"), data_path_addr="10.0.0.55")
+    assert "waits for its address 10.0.0.55" in "".join(missing(found, on("10.0.0.5")))
