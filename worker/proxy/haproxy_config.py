@@ -3,6 +3,7 @@
 Names that users chose are only in maps and the list of certificates, never in the configuration.
 """
 
+import hashlib
 from collections.abc import Iterator
 
 from common.model.certificates import CHALLENGE_PATH, TOKEN_PATTERN
@@ -17,6 +18,7 @@ from worker.proxy.plan import (
     State,
     Wanted,
     certificate_name,
+    first_state,
     map_path,
 )
 
@@ -174,3 +176,11 @@ def files(state: State, wanted: Wanted, token: str, *, ipv6: bool) -> dict[str, 
     }
     found = {name: "".join(f"{line}\n" for line in text).encode() for name, text in texts.items()}
     return found | {certificate_name(host): pem.data for host, pem in wanted.certificates.items()}
+
+
+def rules_digest() -> str:
+    """Return a value that differs between releases that write different configurations."""
+    digest = hashlib.sha256(SERVER_OPTIONS.encode())
+    for wanted in (Wanted(), Wanted(trusted=("::1",))):
+        digest.update(files(first_state(wanted), wanted, "", ipv6=True)[CONFIG])
+    return digest.hexdigest()

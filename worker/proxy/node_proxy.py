@@ -44,6 +44,7 @@ class _Worker(msgspec.Struct, frozen=True, kw_only=True):
 
     token: str  # its description, which no other process has
     installed: tuple[int, ...]  # see `container.installed`
+    rules: str  # see `haproxy_config.rules_digest`
     state: State
     draining: frozenset[str] = frozenset()  # removed servers that may have connections
 
@@ -219,7 +220,9 @@ class NodeProxy:
         finally:
             await run_in_thread_shielded(self.control.write, {})
         if has_loaded:
-            await self._set_worker(_Worker(token=token, installed=installed, state=state))
+            rules = haproxy_config.rules_digest()
+            worker = _Worker(token=token, installed=installed, rules=rules, state=state)
+            await self._set_worker(worker)
 
     async def _has_loaded(self, token: str, runs: Callable[[], bool] | None) -> bool:
         """Wait for the worker with `token`. Return False if the container has ended before."""
@@ -248,9 +251,10 @@ class NodeProxy:
 
     def _read_saved(self) -> _Worker | None:
         try:
-            return msgspec.msgpack.decode(self._saved.read_bytes(), type=_Worker)
+            worker = msgspec.msgpack.decode(self._saved.read_bytes(), type=_Worker)
         except (OSError, msgspec.DecodeError):  # a reload replaces what is unknown
             return None
+        return worker if worker.rules == haproxy_config.rules_digest() else None
 
 
 def _draining(worker: _Worker, state: State) -> frozenset[str]:

@@ -1,7 +1,9 @@
-"""Tests what a node reports if its proxy does not get the routes."""
+"""Tests when a node reloads its proxy, and what it reports if that does not get the routes."""
 
 import asyncio
+import contextlib
 import errno
+from collections.abc import AsyncIterator
 from pathlib import Path
 from unittest.mock import AsyncMock
 
@@ -10,7 +12,8 @@ import pytest
 from common.errors import Unavailable
 from common.protocol.routes import RouteChange
 from worker.lasting_failures import LASTING_S
-from worker.proxy.control import NotRunning
+from worker.proxy import container, haproxy_config
+from worker.proxy.control import Control, NotRunning
 from worker.proxy.node_proxy import NodeProxy
 
 
@@ -37,3 +40,49 @@ async def test_a_node_warns_while_its_proxy_lacks_the_routes(
         assert await warnings_after(Unavailable("HAProxy does not reload")) == (warning,)
         assert await warnings_after(end) == ()
         running.cancel()
+
+
+class FakeHaproxy(Control):
+    """Reads its description at each reload, and counts these."""
+
+    reloads, description = 0, ""
+
+    async def ask(self, text: str, socket: str = "admin") -> str:
+        if text == "reload":
+            self.reloads += 1
+            self.description = (self.directory / "files/haproxy.cfg").read_text().split()[2]
+        answers = {
+            "show proc": f"1 master {self.reloads}",
+            "show info": f"description: {self.description}",
+        }
+        return answers.get(text, "")
+
+    @contextlib.asynccontextmanager
+    async def daemon(self) -> AsyncIterator[NodeProxy]:
+        proxy = NodeProxy(self.directory)
+        proxy.control = self
+        async with asyncio.TaskGroup() as group:
+            running = group.create_task(proxy.run())
+            await proxy.take(RouteChange(complete=True))
+            yield proxy
+            running.cancel()
+
+
+@pytest.fixture
+def haproxy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeHaproxy:
+    monkeypatch.setattr(container, "installed", lambda: (1,))
+    at_once = AsyncMock(side_effect=lambda function, *args: function(*args))
+    for name in ("read_in_thread", "run_in_thread_shielded"):
+        monkeypatch.setattr(f"worker.proxy.node_proxy.{name}", at_once)
+    return FakeHaproxy(tmp_path)
+
+
+@pytest.mark.parametrize("part", ["_FIXED", "_SPECIAL", "_TRUST", "SERVER_OPTIONS"])
+async def test_a_new_daemon_reloads_the_proxy_only_if_it_has_other_rules(
+    haproxy: FakeHaproxy, monkeypatch: pytest.MonkeyPatch, part: str
+) -> None:
+    for reloads in (1, 2):
+        for _ in range(2):
+            async with haproxy.daemon():
+                assert haproxy.reloads == reloads
+        monkeypatch.setattr(haproxy_config, part, "of the next release")
