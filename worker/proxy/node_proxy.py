@@ -104,11 +104,12 @@ class NodeProxy:
         async with self._lock:
             self._worker = await read_in_thread(self._read_saved)
         backoff, pause_s, seen = Backoff(1.0, CHECK_S), CHECK_S, self._installed
+        now = asyncio.get_running_loop().time
+        check_at = now() + CHECK_S
         while True:
-            try:
-                async with asyncio.timeout(pause_s):
-                    await self._changed.wait()
-            except TimeoutError:
+            await wait_set(self._changed, pause_s)
+            if now() >= check_at:
+                check_at = now() + CHECK_S
                 # A package manager that is still at work may have left the program unusable.
                 before, seen = seen, await read_in_thread(container.installed)
                 self._installed = seen if seen == before else ()
@@ -212,6 +213,7 @@ class NodeProxy:
         state, token = plan.first_state(wanted), os.urandom(8).hex()
         await self._set_worker(None)
         installed = await read_in_thread(container.installed)
+        self._installed = ()  # earlier checks say nothing about the new worker
         files = haproxy_config.files(state, wanted, token, ipv6=container.has_ipv6())
         try:
             await run_in_thread_shielded(self.control.write, files)

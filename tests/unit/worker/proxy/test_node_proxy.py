@@ -14,7 +14,7 @@ from common.protocol.routes import RouteChange
 from worker.lasting_failures import LASTING_S
 from worker.proxy import container, haproxy_config
 from worker.proxy.control import Control, NotRunning
-from worker.proxy.node_proxy import NodeProxy
+from worker.proxy.node_proxy import CHECK_S, NodeProxy
 
 
 @pytest.mark.parametrize("end", [None, NotRunning("HAProxy does not run")])
@@ -86,3 +86,25 @@ async def test_a_new_daemon_reloads_the_proxy_only_if_it_has_other_rules(
             async with haproxy.daemon():
                 assert haproxy.reloads == reloads
         monkeypatch.setattr(haproxy_config, part, "of the next release")
+
+
+async def test_an_updated_package_is_loaded_although_routes_keep_changing(
+    haproxy: FakeHaproxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with haproxy.daemon() as proxy:
+        monkeypatch.setattr(container, "installed", lambda: (2,))
+        for _ in range(12):
+            await asyncio.sleep(CHECK_S / 3)  # in virtual time
+            await proxy.take(RouteChange())
+    assert haproxy.reloads == 2
+
+
+async def test_a_worker_that_is_newer_than_the_last_check_is_kept(
+    haproxy: FakeHaproxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with haproxy.daemon() as proxy:
+        await asyncio.sleep(2.5 * CHECK_S)  # in virtual time
+        monkeypatch.setattr(container, "installed", lambda: (2,))
+        for _ in range(3):
+            await proxy.take(RouteChange(trusted=("10.0.0.0/24",)))  # the first needs a reload
+    assert haproxy.reloads == 2
