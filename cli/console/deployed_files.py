@@ -30,8 +30,8 @@ def stack_keeping(
 ) -> tuple[Spec, list[str]]:
     """Return the stack `name` of `found`, and notes on what it keeps. Raises Invalid.
 
-    `before` is the deployed compose file, and `variables` the environment of each deployed service.
-    `built` names the deployed services whose images were built.
+    `before` is the deployed compose file, and `variables` the environment of each service that
+    runs it. `built` names the deployed services whose images were built.
     """
     tree, notes = dict(found.tree), []
     for kind in ("secrets", "configs"):
@@ -45,6 +45,12 @@ def stack_keeping(
     for key, entry in _entries(tree, "services").items():
         old, lines = _entries(before, "services").get(key), variables.get(f"{name}_{key}")
         if old is None or lines is None:
+            if entry.get("env_file") or None in _environment(entry).values():
+                if old is not None:
+                    raise _behind(key, "variables")
+                notes.append(
+                    f"services.{key} gets no variables from other files or from your shell"
+                )
             continue
         has_files = bool(entry.get("env_file")) and entry["env_file"] == old.get("env_file")
         if has_files:
@@ -74,11 +80,13 @@ def stack_keeping(
         if f"{name}_{key}" in builds:
             old = _entries(before, "services").get(key, {})
             source = "build" if entry.get("build") is not None else "image"
-            if f"{name}_{key}" not in variables or entry[source] != old.get(source):
+            if entry[source] != old.get(source):
                 raise Invalid(
                     f"services.{key}.{source}: the console has no files to build; use: "
                     "shoal stack deploy"
                 )
+            if f"{name}_{key}" not in variables:
+                raise _behind(key, "image")
             notes.append(f"services.{key} keeps its deployed image")
     for kind in ("secrets", "configs"):
         names = [
@@ -99,7 +107,7 @@ def stack_keeping(
 
 def _kept_variables(lines: list[str], old: Tree, new: Tree, has_files: bool) -> list[str]:
     """Return those of the deployed variables `lines` that came from env files or the shell."""
-    was, now = (Section(entry, (), Problems()).assignments("environment") for entry in (old, new))
+    was, now = _environment(old), _environment(new)
 
     def is_kept(name: str) -> bool:
         if name in was or name in now:  # a name without a value takes it from the shell
@@ -107,6 +115,17 @@ def _kept_variables(lines: list[str], old: Tree, new: Tree, has_files: bool) -> 
         return has_files
 
     return [line for line in lines if "=" in line and is_kept(_name(line))]
+
+
+def _environment(entry: Tree) -> Mapping[str, str | None]:
+    return Section(entry, (), Problems()).assignments("environment")
+
+
+def _behind(key: str, what: str) -> Invalid:
+    return Invalid(
+        f"services.{key} does not run the deployed file, so the console does not have its {what}; "
+        "use: shoal stack deploy"
+    )
 
 
 def _name(line: str) -> str:

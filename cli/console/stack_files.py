@@ -59,7 +59,8 @@ def _path(name: str) -> str:
     return f"/shoal/stacks/{quote(name, safe='')}"
 
 
-def _last_number(client: Client, name: str) -> int | None:
+def _deployments(client: Client, name: str) -> list[dict[str, Any]] | None:
+    """Return the deployments of a stack, the last one first; None if the cluster stores none."""
     try:
         history = client.get(f"{_path(name)}/deployments")
     except ApiError as error:
@@ -68,7 +69,12 @@ def _last_number(client: Client, name: str) -> int | None:
         return None
     if not history.get("Enabled"):
         return None
-    return max((int(each["Number"]) for each in history.get("Deployments") or ()), default=0)
+    return list(history.get("Deployments") or ())
+
+
+def _last_number(client: Client, name: str) -> int | None:
+    found = _deployments(client, name)
+    return None if found is None else max((int(each["Number"]) for each in found), default=0)
 
 
 def _send(
@@ -104,9 +110,17 @@ def _deployed(client: Client, path: str, name: str) -> tuple[str, dict[str, list
     specs = [
         each["Spec"] for each in client.get("/services", filters={"label": [f"{STACK}={name}"]})
     ]
+    # A service that waits for a migration still has the image and variables of an earlier file.
+    held = {
+        step["Name"]
+        for last in (_deployments(client, name) or [])[:1]
+        for step in last["Services"]
+        if step["IsHeld"] and step["IsChanged"]
+    }
     variables = {
         spec["Name"]: spec["TaskTemplate"].get("ContainerSpec", {}).get("Env") or []
         for spec in specs
+        if spec["Name"] not in held
     }
     return source, variables, {spec["Name"] for spec in specs if SOURCES in spec["Labels"]}
 

@@ -299,3 +299,45 @@ def test_the_variables_of_an_optional_file_are_not_dropped_with_another_file():
     deployed = DEPLOYED.replace("/app/a.env", "[/b.env, {path: /a.env, required: false}]")
     with pytest.raises(CliError, match=r"web\.env_file: the console has no other files"):
         spec_of("shop", deployed.replace("/b.env, ", ""), deployed, VARIABLES)
+
+
+@pytest.mark.parametrize("is_changed", [True, False])
+@pytest.mark.parametrize(
+    "entry",
+    [
+        "build: /app",
+        "image: web, env_file: /a.env",
+        "image: web, env_file: [{path: /a.env, required: false}]",
+        "image: web, environment: [KEY]",
+    ],
+)
+async def test_nothing_is_kept_of_a_service_that_a_failed_migration_has_held_back(
+    monkeypatch, entry, is_changed
+):
+    source = f"services: {{web: {{{entry}}}}}"
+    step = {"Name": "shop_web", "IsHeld": True, "IsChanged": is_changed}
+    template = {"ContainerSpec": {"Image": "old", "Env": ["KEY=old"]}}
+    service = {"Spec": {"Name": "shop_web", "Labels": {}, "TaskTemplate": template}}
+    answers = {
+        "deployments": {"Enabled": True, "Deployments": [{"Number": 2, "Services": [step]}]},
+        "shop": {"Source": source},
+        "services": [service],
+        "shop_web": service,
+    }
+    monkeypatch.setattr("cli.console.stack_files.pin_all", lambda *_: None)
+    monkeypatch.setattr(Client, "get", lambda _, path, **__: answers[path.rpartition("/")[2]])
+    monkeypatch.setattr(Client, "post", lambda *_, **__: {})
+    client = Client("unix:///none")
+    if is_changed:
+        with pytest.raises(CliError, match="does not run the deployed file"):
+            await plan(client, "shop", source)
+    else:
+        assert "keeps its deployed" in (await plan(client, "shop", source))["Notes"][0]
+    assert (await plan(client, "shop", "services: {web: {image: web}}"))["Notes"] == []
+
+
+@pytest.mark.parametrize("entry", ["env_file: [{path: /a, required: false}]", "environment: [KEY]"])
+def test_a_renamed_service_does_not_lose_its_variables_silently(entry):
+    deployed = f"services: {{web: {{image: web, {entry}}}}}"
+    _, notes = spec_of("shop", deployed.replace("web:", "app:"), deployed, {"shop_web": ["KEY=1"]})
+    assert "services.app gets no variables from other files or from your shell" in notes
