@@ -50,6 +50,8 @@ def spelled_out(command: click.Command, words: Sequence[str]) -> list[str]:
 
 def takes_next(word: str, options: dict[str, click.Option]) -> bool:
     """Whether the option `word` takes the next word as its value, as in --name web and -e A=b."""
+    if not word.startswith("-"):
+        return False
     if word.startswith("--"):
         return word in options and not options[word].is_flag
     for place, letter in enumerate(word[1:], 2):

@@ -21,6 +21,8 @@ from cli.main import shoal
         ("run --rm=maybe --nosuch=true box", "run --rm=maybe --nosuch=true box"),
         ("run --no-sig-proxy=false box", "run --sig-proxy box"),
         ("ls extra --all=true", "ls extra --all"),
+        ("logs admin --follow=true", "logs admin --follow"),
+        ("logs admin -n=5", "logs admin -n 5"),
         ("rm -- --force=true", "rm -- --force=true"),
         ("ps --all=true", "ls --all"),
         ("remove ps", "rm ps"),
