@@ -29,14 +29,16 @@ def _server(text: str) -> str:
 def _host(text: str) -> str:
     """Return NAME:ADDR or NAME=ADDR as a line of /etc/hosts."""
     name, _, address = re.sub("^([^:=]*)=", r"\1:", text).partition(":")
-    if not name or name.split() != [name] or not _is_address(address):
+    address = address.strip("[]")
+    if name.split() != [name] or not (address == "host-gateway" or _is_address(address)):
         raise click.BadParameter(f"{text!r}: write NAME:ADDR, as db:10.0.0.1", param_hint="--host")
     return f"{address} {name}"
 
 
 def _host_names(line: str) -> tuple[str, ...]:
     address, *names = line.split()
-    return (*(f"{name}{sign}{address}" for name in names for sign in ":="), *names)
+    forms = (address, f"[{address}]")
+    return (*(f"{name}{sign}{form}" for name in names for sign in ":=" for form in forms), *names)
 
 
 NETWORK = Group(

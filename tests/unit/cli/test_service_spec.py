@@ -281,3 +281,10 @@ def test_a_job_without_replicas_runs_when_it_is_scaled_up() -> None:
     spec = created({"mode": "replicated-job", "replicas": 0}, {})
     mode = updated(spec, {"replicas": 2}, {})["Mode"]
     assert mode == {"ReplicatedJob": {"TotalCompletions": 2, "MaxConcurrent": 2}}
+
+
+def test_a_host_can_be_the_gateway_or_an_address_in_brackets() -> None:
+    hosts = ("node:host-gateway", "db=[fd00::1]")
+    spec = created({"host": hosts}, {})
+    assert spec["TaskTemplate"]["ContainerSpec"]["Hosts"] == ["host-gateway node", "fd00::1 db"]
+    assert updated(spec, {"host_rm": hosts}, {})["TaskTemplate"]["ContainerSpec"]["Hosts"] == []
