@@ -79,7 +79,7 @@ def pin_all(
         image = template["ContainerSpec"]["Image"]
         before = present.get(spec["Name"], {})
         last = (before.get("ContainerSpec") or {}).get("Image", "")
-        is_same = "@" in last and short_image(last) == _familiar(image)
+        is_same = "@" in last and (last == image or short_image(last) == _familiar(image))
         told = None if is_same and when == "changed" else ask(image)
         if isinstance(told, CliError) and when == "require":
             raise _refusal(image, told)

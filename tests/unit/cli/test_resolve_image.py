@@ -140,3 +140,9 @@ def test_a_stack_warns_if_it_keeps_a_digest_because_the_registry_refuses() -> No
     pin_all(Daemon(spec(f"none:1@{OLD}")), [made], "s", "always", warnings.append)
     assert image(made) == f"none:1@{OLD}"
     assert warnings == ["s_web keeps its deployed image: cannot look up none:1: manifest unknown"]
+
+
+def test_an_image_with_tag_and_digest_keeps_its_platforms_without_the_registry() -> None:
+    before, made = spec(f"gone:1@{OLD}", Platforms=AS_SPECS), spec(f"gone:1@{OLD}")
+    pin_all(Daemon(before), [made], "s", "always")
+    assert made == before
