@@ -133,6 +133,8 @@ class Connections:
             _check_changeable(container)
             item = self._wanted(network, point)
             now = self._attached(container)
+            if not container.live:
+                now = tuple(one for one in now if not _is_replaced(one, item))
             if any(_same(one, item) for one in now):
                 if container.live:
                     raise Forbidden(
@@ -241,6 +243,11 @@ def _same(one: Attachment, other: Attachment) -> bool:
     if one.network_id and other.network_id:
         return one.network_id == other.network_id
     return other.network_name in (one.network_id, one.network_name)
+
+
+def _is_replaced(old: Attachment, new: Attachment) -> bool:
+    """Whether another network has the name of `old` now, as after `network rm` and `create`."""
+    return old.network_name == new.network_name and old.network_id != new.network_id
 
 
 def _link_local(fixed: EndpointIPAM | None) -> tuple[str, ...]:

@@ -235,3 +235,14 @@ def test_an_endpoint_on_a_cluster_network_can_be_copied_from_inspect(tmp_path: P
     shown = EndpointConfig(mac_address="02:42:0a:00:00:09", ip_address="10.0.0.9")
     found = connections(tmp_path, in_cluster=True).attachment("net", shown)
     assert found == Attachment(network_id="", network_name="net", shared=True)
+
+
+@pytest.mark.parametrize(
+    "old", [replace(ONE, network_id="9" * 64), replace(ONE, network_id="", shared=True)]
+)
+async def test_connecting_to_a_recreated_network_replaces_the_removed_one(
+    tmp_path: Path, old: Attachment
+) -> None:
+    box = container(attachments=(old, TWO))
+    await connections(tmp_path, box).connect(box, "one", EndpointConfig())
+    assert box.record.attachments == (TWO, ONE)
