@@ -153,7 +153,8 @@ class Forwarder:
         frames = self._reader.batch()
         if self._mark.sent:
             return any(frame.time_ns == self._mark.time_ns for frame in frames)
-        return bool(frames) or self._newest.stat().st_size == place.offset
+        # Read again if the size differs: a container that has just started may have written since.
+        return bool(frames or self._newest.stat().st_size == place.offset or self._reader.batch())
 
     def _finish(self) -> None:
         try:

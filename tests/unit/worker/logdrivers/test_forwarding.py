@@ -397,3 +397,21 @@ async def test_a_run_that_ends_while_the_previous_one_is_sent_is_sent_too(
     forwarding.begin(container)
     await background.wait()
     assert server.received == [0, 1, 2, 3]
+
+
+async def test_output_while_the_saved_position_is_checked_repeats_no_lines(
+    tmp_path: Path, server: LogServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write(tmp_path, range(4))
+    await forward(tmp_path)
+    batch = Reader.batch
+
+    def then_write(reader: Reader) -> list[logfile.Frame]:
+        monkeypatch.setattr(Reader, "batch", batch)
+        frames = batch(reader)
+        write(tmp_path, range(4, 6))
+        return frames
+
+    monkeypatch.setattr(Reader, "batch", then_write)
+    await forward(tmp_path)
+    assert server.received == list(range(6))
