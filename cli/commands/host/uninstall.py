@@ -103,8 +103,11 @@ def uninstall(
         remove_sockets(settings.api_hosts)
     for path in left:
         click.echo(f"{path} is kept: something is mounted there, or it cannot be deleted", err=True)
-    if not keep_data:
-        click.echo("Deleted. The program, its service and /etc/shoal are still there.")
+    if keep_data:
+        return  # the containers have ended, and an error would keep apt from removing the package
+    if left:
+        raise CliError("not all data was deleted; see what is left at the paths above")
+    click.echo("Deleted. The program, its service and /etc/shoal are still there.")
 
 
 def _settings(path: Path | None) -> DaemonConfig:
@@ -261,7 +264,10 @@ def _delete(path: Path, protected: Iterable[Path]) -> list[Path]:
         return [path]
     left: list[Path] = []
     if path.is_symlink() or not path.is_dir():
-        path.unlink(missing_ok=True)
+        try:
+            path.unlink(missing_ok=True)
+        except OSError:
+            left.append(path)
     elif not inside:
         remove_tree(path)
         left += [path] if path.exists() else []

@@ -99,3 +99,27 @@ def test_a_link_to_kept_volumes_stays(state, tmp_path):
     (state / "volumes").symlink_to(tmp_path / "disk")
     assert delete(state, frozenset(), [state / "volumes"]) == []
     assert (state / "volumes/a/_data/file").exists()
+
+
+@pytest.mark.parametrize(("flags", "code"), [([], 1), (["--keep-data"], 0)])
+@pytest.mark.parametrize("name", ["stuck", "directory/stuck"])
+def test_uninstall_fails_if_data_is_left(state, tmp_path, monkeypatch, name, flags, code):
+    (tmp_path / "run/directory").mkdir(parents=True)
+    (tmp_path / "run" / name).touch()
+    config = tmp_path / "shoald.toml"
+    config.write_text(f'state_dir = "{state}"\nrun_dir = "{tmp_path}/run"\n')
+    unlink = os.unlink
+
+    def refuse(path, **options):
+        if str(path).endswith("stuck"):
+            raise PermissionError
+        unlink(path, **options)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "geteuid", lambda: 0)
+        patch.setattr(os, "unlink", refuse)
+        patch.setattr("cli.commands.host.uninstall.remove_sockets", lambda _: None)
+        result = CliRunner().invoke(uninstall, ["--config", str(config), "--force", *flags])
+    assert result.exit_code == code
+    assert "is kept" in result.output
+    assert "Deleted." not in result.output
