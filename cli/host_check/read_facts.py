@@ -158,12 +158,18 @@ def _firewall(programs: set[str], nftables: bool) -> Firewall:
     drops = (one._replace(rules=_nft("list", "chain", *one[:3])) for one in drop_chains(listed))
     return Firewall(
         firewalld=_zones() if "firewalld" in programs else None,
-        ufw=_text("/etc/ufw/user.rules") if ufw else None,
+        ufw=_ufw() if ufw else None,
         drops=tuple(drops),
         flushed_by="/etc/nftables.conf" if flushes else "",
         complete=bool(listed) or not nftables,
         listing=_output("sh", "-c", input_chains.SCRIPT, "sh", "yes" if nftables else ""),
     )
+
+
+def _ufw() -> str:
+    """Return the rules and the defaults of ufw, or "" if only root may read the rules."""
+    rules = _text("/etc/ufw/user.rules")
+    return rules and f"{rules}\n{_text('/etc/default/ufw')}"
 
 
 def _zones() -> str:

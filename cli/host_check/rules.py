@@ -177,7 +177,7 @@ def _firewall(facts: Facts) -> Iterator[Problem]:
         yield from _closed(
             firewall.ufw,
             "ufw",
-            [(port, ufw_allow(port)) for port in ports if not _ufw_rules(firewall.ufw, port)],
+            [(port, ufw_allow(port)) for port in ports if _ufw_closes(firewall.ufw, port)],
             "",
         )
         found = {port: rule for port in ports if (rule := _ufw_rule_for_all(firewall.ufw, port))}
@@ -188,6 +188,14 @@ def _firewall(facts: Facts) -> Iterator[Problem]:
             list(found),
             (*map(ufw_allow, found), *(f"ufw delete allow {rule}" for rule in single)),
         )
+        if exposed := [port for port in ports if _ufw_default_admits(firewall.ufw, port, "in.*")]:
+            # Not among the commands: whoever pastes them could lock themselves out.
+            text = (
+                f"ufw opens {' and '.join(map(_name, exposed))} for all addresses by default; "
+                f"{_EACH_NODE}; allow SSH and your other programs, too, and then run `ufw default "
+                "deny incoming`"
+            )
+            yield "warning", text, tuple(map(ufw_allow, exposed))
     for chain in input_chains.parse(firewall.listing):
         if closed := [port for port in ports if chain.closes(port)]:
             names = " and ".join(map(_name, closed))
@@ -221,13 +229,33 @@ def firewalld_allow(port: Port) -> str:
 
 
 def ufw_admits(rules: str, port: Port, source: str, interface: str) -> bool:
-    """Whether a rule opens `port` for the address `source` at `interface`; "" is any interface."""
+    """Whether ufw opens `port` for the address `source` at `interface`; "" is any interface."""
     for _, _, rest in _ufw_rules(rules, port):
         _, _, sources, *_, direction = rest.split()
         is_there = not interface or direction in ("in", f"in_{interface}")
         if is_there and ip_address(source) in ip_network(sources, strict=False):
             return True
-    return False
+    return _ufw_default_admits(rules, port, f"in|in_{re.escape(interface)}", source)
+
+
+def _ufw_closes(rules: str, port: Port) -> bool:
+    return not _ufw_rules(rules, port) and not _ufw_default_admits(rules, port, "in")
+
+
+def _ufw_default_admits(rules: str, port: Port, directions: str, source: str = "") -> bool:
+    """Whether ufw allows by default, and no rule refuses `port` to all addresses or to `source`.
+
+    Only rules count whose direction, such as "in" or "in_eth0", matches the pattern `directions`.
+    """
+    if not re.search(r"(?m)^DEFAULT_INPUT_POLICY=\W?ACCEPT", rules):
+        return False
+    for _, _, rest in _ufw_rules(rules, port, "deny|reject"):
+        _, _, sources, *_, direction = rest.split()
+        refused = ip_network(sources, strict=False)
+        is_meant = ip_address(source) in refused if source else not refused.prefixlen
+        if is_meant and re.fullmatch(directions, direction):
+            return False
+    return True
 
 
 def _ufw_rule_for_all(rules: str, port: Port) -> str:
@@ -238,14 +266,14 @@ def _ufw_rule_for_all(rules: str, port: Port) -> str:
     return ""
 
 
-def _ufw_rules(rules: str, port: Port) -> list[tuple[str, str, str]]:
-    """Return protocol, ports and the rest of the rules that admit incoming packets to `port`."""
+def _ufw_rules(rules: str, port: Port, action: str = "allow") -> list[tuple[str, str, str]]:
+    """Return protocol, ports and the rest of the rules with `action` for packets to `port`."""
 
     def has_port(numbers: str) -> bool:
         ranges = (part.split(":") for part in numbers.split(","))
         return numbers == "any" or any(int(r[0]) <= port.number <= int(r[-1]) for r in ranges)
 
-    pattern = rf"(?<!route:)allow\S* (any|{port.protocol}) (any|\d+(?:[,:]\d+)*) (.* in\S*)"
+    pattern = rf"(?<!route:)(?:{action})\S* (any|{port.protocol}) (any|\d+(?:[,:]\d+)*) (.* in\S*)"
     return [rule for rule in re.findall(pattern, rules) if has_port(rule[1])]
 
 

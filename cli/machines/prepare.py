@@ -127,7 +127,8 @@ def ufw_keeps_out(login: Login, interface: str, peers: Sequence[str], data_port:
     """
     if "ufw" not in firewalls(login):
         return False
-    rules, ports = login.run("cat /etc/ufw/user.rules || true"), _ports(data_port)[:2]
+    rules = login.run("cat /etc/ufw/user.rules /etc/default/ufw || true")
+    ports = _ports(data_port)[:2]
     return not all(ufw_admits(rules, port, peer, interface) for port in ports for peer in peers)
 
 

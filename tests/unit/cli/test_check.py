@@ -264,3 +264,28 @@ def test_another_program_at_a_port_is_found_while_the_daemon_runs(port: Port) ->
     assert found.level == "warning"
     for program in ("shoald", "", None):
         assert not problems(ports=(port._replace(program=program),), shoal_runs=True)
+
+
+@pytest.mark.parametrize(
+    ("policy", "rule", "said"),
+    [
+        ("DROP", "allow tcp 22 0.0.0.0/0 any 0.0.0.0/0 in", ["keeps"]),
+        ("ACCEPT", "allow tcp 22 0.0.0.0/0 any 0.0.0.0/0 in", ["opens"]),
+        ("ACCEPT", "allow any any 0.0.0.0/0 any 10.0.0.0/24 in", ["opens"]),
+        ("ACCEPT", "deny any any 0.0.0.0/0 any 192.0.2.9 in", ["opens"]),
+        ("ACCEPT", "reject tcp 2377 0.0.0.0/0 any 0.0.0.0/0 in", ["keeps", "opens"]),
+        ("ACCEPT", "deny any any 0.0.0.0/0 any 0.0.0.0/0 in_eth0", []),
+    ],
+)
+def test_the_default_of_ufw_decides_where_no_rule_does(
+    monkeypatch: pytest.MonkeyPatch, policy: str, rule: str, said: list[str]
+) -> None:
+    files = {
+        "/etc/ufw/ufw.conf": "ENABLED=yes\n",
+        "/etc/ufw/user.rules": f"### tuple ### {rule}\n",
+        "/etc/default/ufw": f'DEFAULT_INPUT_POLICY="{policy}"\nDEFAULT_OUTPUT_POLICY="ACCEPT"\n',
+    }
+    monkeypatch.setattr(read_facts, "_text", lambda path: files.get(path, ""))
+    monkeypatch.setattr(read_facts, "_output", lambda *_: "")
+    found = problems(firewall=read_facts._firewall(set(), nftables=False))
+    assert [one.text.split()[1] for one in found] == said

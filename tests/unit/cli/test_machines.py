@@ -240,7 +240,13 @@ def test_a_join_without_an_answer_is_tried_three_times():
 
 @pytest.mark.parametrize(
     ("rule", "questions"),
-    [("192.0.2.9 in", 2), ("0.0.0.0/0 in_wg0", 2), ("10.0.0.0/24 in", 0), ("0.0.0.0/0 in_eth0", 0)],
+    [
+        ("192.0.2.9 in", 2),
+        ("0.0.0.0/0 in_wg0", 2),
+        ("10.0.0.0/24 in", 0),
+        ("0.0.0.0/0 in_eth0", 0),
+        ('192.0.2.9 in\nDEFAULT_INPUT_POLICY="ACCEPT"', 0),
+    ],
 )
 def test_a_rule_of_ufw_counts_only_if_it_admits_the_nodes(rule: str, questions: int) -> None:
     answers = {
