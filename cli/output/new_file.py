@@ -79,5 +79,5 @@ def write_archive(response: Response, output: str | None) -> None:
             raise click.UsageError("the archive would go to the terminal: give --output FILE")
         shutil.copyfileobj(response, sys.stdout.buffer, CHUNK)
         return
-    with new_file(output) as file:
+    with new_file(output, private=True) as file:  # it has files that only root may read
         shutil.copyfileobj(response, file, CHUNK)

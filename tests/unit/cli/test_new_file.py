@@ -1,15 +1,17 @@
 """Tests how commands write files such as backups and exported images."""
 
 import contextlib
+import io
 import os
 import stat
 import threading
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from cli.daemon.errors import CliError
-from cli.output.new_file import new_file
+from cli.output.new_file import new_file, write_archive
 
 
 def test_the_old_file_stays_until_the_new_one_is_complete(tmp_path: Path) -> None:
@@ -61,3 +63,9 @@ def test_a_link_to_redirected_standard_output_is_not_replaced(
     with new_file(str(link)) as file:
         file.write(b"data")
     assert (link.is_symlink(), capfd.readouterr().out) == (True, "data")
+
+
+def test_only_the_user_can_read_an_exported_archive(tmp_path: Path) -> None:
+    response: Any = io.BytesIO(b"keys")
+    write_archive(response, str(tmp_path / "db.tar"))
+    assert stat.S_IMODE((tmp_path / "db.tar").stat().st_mode) == 0o600
