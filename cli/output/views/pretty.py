@@ -20,7 +20,10 @@ def outline(fields: Item) -> str:
 
 
 def _held(fields: Item) -> dict[str, Any]:
-    full = {n: _held(v) if isinstance(v, Mapping) else v for n, v in fields.items()}
+    full = {  # a label needs no value
+        name: _held(value) if isinstance(value, Mapping) and "Labels" not in name else value
+        for name, value in fields.items()
+    }
     return {name: value for name, value in full.items() if value not in (None, "", {}, [])}
 
 

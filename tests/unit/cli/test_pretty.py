@@ -8,6 +8,7 @@ from click.testing import CliRunner, Result
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError
 from cli.main import shoal
+from cli.output.views.pretty import outline
 
 NOW = "2026-01-01T00:00:00Z"
 ANSWERS: dict[str, Any] = {
@@ -148,3 +149,7 @@ def test_templates_for_nodes_have_the_plain_id() -> None:
         "m1 true Unknown\n"
     )
     assert "m1 *" in run("node", "ls").output
+
+
+def test_a_label_without_a_value_is_shown() -> None:
+    assert outline({"Name": "", "Labels": {"ssd": ""}}).split() == ["Labels:", "ssd:"]
