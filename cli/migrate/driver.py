@@ -15,6 +15,7 @@ from cli.migrate.steps import Do, Done, Step
 
 SETTLE_S = 3.0  # no API tells when all nodes have changed their rules for a port
 WARM_UP_S = 30.0
+WATCH_S = 5.0
 REPEATS_MAX = 10  # of one step; more mean that somebody undoes it
 
 Obstacles = Callable[[World, Sequence[str]], Iterator[str]]
@@ -97,7 +98,7 @@ class Driver:
             if not todo:
                 return
             waited_s = time.monotonic() - since
-            if todo[0].do not in (Do.WAIT, Do.WARM_UP):
+            if todo[0].do not in (Do.WAIT, Do.WARM_UP, Do.WATCH):
                 self._do_all(world, todo)
                 since = time.monotonic()
             elif waited_s > WARM_UP_S and (late := [s for s in todo if s.do is Do.WARM_UP]):
@@ -110,6 +111,9 @@ class Driver:
                     f"Shoal, `shoal migrate back {names}` to Docker"
                 )
                 _refuse(iter((*lines, last)))
+            elif todo[0].do is Do.WATCH:
+                time.sleep(WATCH_S)
+                self._done.update(todo)
             else:
                 time.sleep(helpers.POLL_S)
 

@@ -46,6 +46,7 @@ class Do(enum.Enum):
     RETRY_NEW = enum.auto()
     SETTLE = enum.auto()  # give all nodes time to learn who answers the ports
     WARM_UP = enum.auto()  # like WAIT, but only for a while
+    WATCH = enum.auto()  # give the containers of a service time to crash
     WAIT = enum.auto()
 
 
@@ -53,7 +54,7 @@ class Do(enum.Enum):
 class Step:
     do: Do
     name: str = ""
-    where: str = ""  # a node, or the kind of a part
+    where: str = ""  # a node, the kind of a part, or the ids of watched containers
     text: str = field(default="", compare=False)  # for the user
     spec: Json = field(default_factory=dict, compare=False)
     record: Record = field(default=Record(()), compare=False)
@@ -142,6 +143,9 @@ def forward(world: World, stacks: Sequence[str], done: Done) -> list[Step]:
         return list(map(start, ready)) or _ending(world.docker, "Docker", held)
     if steps := _running(world.shoal, "Shoal", counts, Do.RETRY_NEW, done):
         return steps
+    watches = _watch(world.shoal, "Shoal", counts, done)
+    if watches and not exclusive:  # otherwise requests fail until Shoal has the ports
+        return watches
     if steps := [
         Step(Do.PUT, old.name, text="Shoal answers its ports", spec=specs.opened(spec, old.spec))
         for old in olds
@@ -151,7 +155,12 @@ def forward(world: World, stacks: Sequence[str], done: Done) -> list[Step]:
     front = [old for old in free if specs.ports(old.spec)]
     if steps := stop(front):
         return steps if Step(Do.SETTLE) in done else [Step(Do.SETTLE)]
-    return _gone(world.docker, "Docker", front) or stop(free) or _gone(world.docker, "Docker", free)
+    return (
+        _gone(world.docker, "Docker", front)
+        or watches
+        or stop(free)
+        or _gone(world.docker, "Docker", free)
+    )
 
 
 def _prepare(world: World, olds: list[Old], records: dict[str, Record], done: Done) -> list[Step]:
@@ -262,12 +271,16 @@ def backward(world: World, stacks: Sequence[str], done: Done) -> list[Step]:
         return list(map(start, ready)) or _ending(world.shoal, "Shoal", held)
     if steps := _running(world.docker, "Docker", counts, Do.RETRY_OLD, done):
         return steps
+    watches = _watch(world.docker, "Docker", counts.keys() & world.new.keys(), done)
+    if watches and not exclusive:
+        return watches
     front = [old for old in free if specs.ports(live.get(old.name, old.spec))]
     if steps := stop(front):
         # With exclusive services in Docker, those that are left in Shoal cannot do their work.
         return steps if exclusive or Step(Do.SETTLE) in done else [Step(Do.SETTLE)]
     if (
         steps := _gone(world.shoal, "Shoal", front)
+        or watches
         or stop(free)
         or _gone(world.shoal, "Shoal", free)
     ):
@@ -354,8 +367,22 @@ def _lack(cluster: Cluster, side: str, name: str, count: int) -> str:
     """Return why a service does not run `count` tasks, or "" if it does."""
     tasks = cluster.tasks_of(name)
     running = sum(t.is_wanted and t.is_reachable and t.state == "running" for t in tasks)
-    error = next((f": {task.error}" for task in reversed(tasks) if task.error), "")
-    return f"runs {running} of {count} tasks in {side}{error}" if running < count else ""
+    return f"runs {running} of {count} tasks in {side}{_error(tasks)}" if running < count else ""
+
+
+def _error(tasks: list[Task]) -> str:
+    return next((f": {task.error}" for task in reversed(tasks) if task.error), "")
+
+
+def _watch(cluster: Cluster, side: str, names: Iterable[str], done: Done) -> list[Step]:
+    """Wait until the same containers have run for a while. One that crashes runs at first, too."""
+    steps = []
+    for name in sorted(names):
+        tasks = cluster.tasks_of(name)
+        if ids := sorted(t.container for t in tasks if t.is_wanted and t.state == "running"):
+            text = f"was not seen to stay up in {side}{_error(tasks)}"
+            steps.append(Step(Do.WATCH, name, " ".join(ids), text))
+    return [step for step in steps if step not in done]
 
 
 def _warm_up(

@@ -279,3 +279,28 @@ def test_a_network_keeps_its_subnet_before_shoal_chooses_one_for_another(run: Ru
     machines.docker.add("networks", network("b", "10.0.2.0/24"), "b")
     run(machines, "move")
     assert [n["Name"] for n in machines.shoal.objects["networks"].values()] == ["other", "b", "a"]
+
+
+@pytest.mark.parametrize("verb", ["move", "back"])
+@pytest.mark.parametrize("stack", STACKS)
+def test_a_service_that_keeps_crashing_has_not_moved(
+    run: Run, monkeypatch: pytest.MonkeyPatch, stack: str, verb: str
+) -> None:
+    """Without a health check, each of its tasks runs for a moment."""
+    machines = Machines(1, *STACKS[stack], service("mail"))
+    assert verb == "move" or run(machines, "move")
+    old, new = (machines.docker, machines.shoal)[:: 1 if verb == "move" else -1]
+    check, began = machines.check, dict[str, float]()
+
+    def crash() -> None:
+        check()
+        for task in new.live("shop_mail", "running"):
+            task["Status"]["ContainerStatus"] = {"ContainerID": task["CreatedAt"]}
+            if machines.now - began.setdefault(task["CreatedAt"], machines.now) > 3:
+                task |= {"DesiredState": "shutdown", "Status": {"State": "failed", "Err": "exit 1"}}
+
+    monkeypatch.setattr(machines, "check", crash)
+    with pytest.raises(CliError, match=r"shop_mail: .*: exit 1"):
+        run(machines, verb)
+    assert len(old.live("shop_mail", "running")) == 2
+    assert DB in STACKS[stack] or machines.answering() is old
