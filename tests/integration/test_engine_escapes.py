@@ -248,7 +248,7 @@ async def test_mounts_of_a_container_reach_the_machine_only_with_rshared(
     node: EngineNode, shared: Path, kind: str, arrives: bool
 ) -> None:
     bind = f"{shared}:/mnt" + (f":{kind}" if kind else "")
-    host = HostConfig(binds=(bind,), cap_add=("SYS_ADMIN",))
+    host = HostConfig(binds=(bind,), cap_add=("SYS_ADMIN",), security_opt=("apparmor=unconfined",))
     ref = await begin(node, "mount -t tmpfs none /mnt/sub && echo up; sleep 100", host)
     async for line in node.engine.streams.logs(ref, LogQuery(follow=True)):
         assert line.data == b"up\n"

@@ -234,7 +234,7 @@ async def test_capabilities_can_be_added_and_dropped(node: EngineNode) -> None:
     host = HostConfig(cap_drop=("ALL",), cap_add=("net_bind_service",))
     shown = status(await inside(node, "cat /proc/self/status", host))
     assert shown["CapEff"] == f"{1 << 10:016x}"
-    admin = HostConfig(cap_add=("SYS_ADMIN",))
+    admin = HostConfig(cap_add=("SYS_ADMIN",), security_opt=("apparmor=unconfined",))
     assert "ok" in await inside(node, "mount -t tmpfs none /tmp && echo ok", admin)
 
 
@@ -256,7 +256,7 @@ async def test_a_custom_seccomp_profile_applies_to_container_and_exec(node: Engi
         ],
     }
     options = (f"seccomp={json.dumps(profile)}",)
-    host = HostConfig(security_opt=options, cap_add=("SYS_ADMIN",))
+    host = HostConfig(security_opt=(*options, "apparmor=unconfined"), cap_add=("SYS_ADMIN",))
     script = "mkdir /x; echo $?; chmod 700 /tmp; echo $?; mount -t tmpfs none /tmp && echo mounted"
     text = await inside(node, script, host)
     assert "not supported" in text

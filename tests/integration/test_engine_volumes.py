@@ -63,7 +63,9 @@ async def test_an_image_can_be_mounted_read_only(node: EngineNode, tmp_path: Pat
         mount = Mount(
             type="image", source=source, target="/i", image_options=ImageOptions(subpath=subpath)
         )
-        host = HostConfig(mounts=(mount,), cap_add=("SYS_ADMIN",))
+        host = HostConfig(
+            mounts=(mount,), cap_add=("SYS_ADMIN",), security_opt=("apparmor=unconfined",)
+        )
         return await inside(node, script, host)
 
     assert await seen("files", "", "cat /i/data/u /i/data/l") == "u\nl\n"
