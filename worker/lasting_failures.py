@@ -30,5 +30,5 @@ class LastingFailures:
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """Only the oldest one, because each new description of the node needs a new session."""
+        """Only the oldest one, because the managers store each change of the warnings."""
         return tuple(self._lasting.values())[:1]

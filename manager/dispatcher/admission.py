@@ -6,6 +6,8 @@ import datetime as dt
 import logging
 from collections.abc import Callable
 
+from msgspec.structs import replace
+
 from common.errors import Invalid, ShoalError
 from common.ids import Ids
 from common.model.cluster import Cluster, node_room
@@ -25,10 +27,13 @@ from manager.ca import revocation, root_rotation
 from manager.ca.authority import removed
 from manager.dispatcher import node_status, twins
 from manager.dispatcher.nodes import Nodes, loop_time
+from manager.dispatcher.session import Connection
 from manager.dispatcher.volume_reports import VolumeReports
-from manager.store.store import Store
+from manager.store.store import Store, Tx
 
 log = logging.getLogger(__name__)
+
+WARNINGS_S = 2.0  # shortest time between two writes of a session's warnings
 
 
 class Admission:
@@ -93,6 +98,37 @@ class Admission:
         if node is None:
             return Refused(reason=str(removed(node_id)), removed=True)
         return self._welcome(node)
+
+    def take_warnings(self, connection: Connection, warnings: tuple[str, ...]) -> None:
+        """Pass changed warnings to `store_warnings`, if a hello with them would be valid."""
+        described = replace(connection.hello.description, warnings=warnings)
+        hello = replace(connection.hello, description=described)
+        try:
+            validate.hello(hello)
+        except Invalid as error:
+            connection.end(Refused(reason=str(error)))
+        else:
+            connection.hello = hello
+            connection.warned.set()
+
+    async def store_warnings(self, connection: Connection) -> None:
+        """Store the node's warnings when they change, until cancelled at the session's end."""
+        node_id = connection.node_id
+
+        def write(tx: Tx) -> None:
+            # The hello of the node's next session has newer warnings.
+            if not connection.ended and node_id not in self._nodes.registering:
+                connection.warned.clear()
+                node_status.set_warnings(tx, node_id, connection.hello.description.warnings)
+
+        while True:
+            await connection.warned.wait()
+            try:
+                await self._store.update(write)
+            except ShoalError as error:
+                log.info("cannot store the warnings of node %s: %s", node_id, error)
+                connection.warned.set()
+            await asyncio.sleep(WARNINGS_S)
 
     async def _register(self, node_id: str, hello: Hello) -> Node | None:
         """Store the description that the node sent, and set the node to READY.
@@ -162,4 +198,5 @@ class Admission:
             ingress=node_status.ingress(view),
             revoked=revocation.revoked(view, self._now()),
             takes_volume_reports=True,
+            takes_warnings=True,
         )

@@ -52,7 +52,7 @@ def set_ready(tx: Tx, node_id: str, hello: Hello) -> None:
     node = tx.get(Node, node_id)
     if node is not None:
         described = hello.description
-        message = "; ".join(described.warnings)[:MESSAGE_MAX]
+        message = _message(described.warnings)
         status = NodeStatus(state=NodeState.READY, message=message, addr=hello.address)
         if not node.index:
             # The node has no session yet, so the scheduler must not choose it.
@@ -69,6 +69,18 @@ def set_ready(tx: Tx, node_id: str, hello: Hello) -> None:
         tx.put(told)
         if node.index and node.status.state is NodeState.DOWN:
             keep_tasks(tx, replace(told, status=node.status))
+
+
+def set_warnings(tx: Tx, node_id: str, warnings: tuple[str, ...]) -> None:
+    node = tx.get(Node, node_id)
+    if node is not None:
+        if node.status.state is NodeState.READY:
+            node = replace(node, status=replace(node.status, message=_message(warnings)))
+        tx.put(replace(node, description=replace(node.description, warnings=warnings)))
+
+
+def _message(warnings: tuple[str, ...]) -> str:
+    return "; ".join(warnings)[:MESSAGE_MAX]
 
 
 def set_down(

@@ -74,7 +74,8 @@ class Connection:
         self._turn: asyncio.Future[None] | None = None
         self._digest = hello.digest
         self.node_id = node_id
-        self.hello = hello
+        self.hello = hello  # with the node's latest warnings
+        self.warned = asyncio.Event()  # set while these have to be stored
         self.stirred = asyncio.Event()  # set when a message arrives, and when the session ends
         self.session_id = session_id
         self._stream = stream

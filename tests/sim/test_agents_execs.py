@@ -2,12 +2,17 @@
 
 import asyncio
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
+from msgspec.structs import replace
 
-from common.model.node import NodeDescription
+from common.errors import Unavailable
+from common.model.node import Node, NodeDescription
 from common.model.task import TaskState
 from common.protocol.exec import PIECE, ExecRequest
+from common.protocol.validate import HELLO_BYTES_MAX
+from manager.dispatcher.admission import Admission
 from manager.dispatcher.requests.exec_relay import RemoteExec
 from tests.support.agents_world import AgentsWorld
 from worker.agent.session import REQUEST_LIMITS
@@ -130,6 +135,50 @@ async def test_a_changed_node_description_waits_for_an_open_remote_exec(world: A
         await entry.close_stdin()
         assert await output(entry) == b""
         await world.until(lambda: len(machine.wires) > sessions)
+
+
+async def warn(world: AgentsWorld, *warnings: str) -> Node:
+    """Give the first machine these warnings, and return its stored node a while later."""
+    machine = world.machines[0]
+    machine.description = replace(machine.description, warnings=warnings)
+    await asyncio.sleep(20)
+    node = world.store.view().get(Node, machine.id)
+    assert node is not None
+    return node
+
+
+async def test_warnings_neither_wait_for_a_remote_exec_nor_end_it(world: AgentsWorld) -> None:
+    async with world.running():
+        entry = await started(world, "sh")
+        assert await entry.read() == (1, b"hello")
+        with patch("worker.agent.agent.HOLD_S", 30):
+            node = await warn(world, "full")
+            assert (node.description.warnings, node.status.message) == (("full",), "full")
+            await asyncio.sleep(60)
+        machine = world.machines[0]
+        machine.description = replace(machine.description, hostname="renamed")  # this waits
+        with patch.object(world.store, "update", side_effect=Unavailable("busy")):
+            await warn(world)
+        node = await warn(world)
+        assert (node.description.warnings, node.status.message) == ((), "")
+        await entry.write(b"abc")
+        assert await entry.read() == (2, b"ABC")
+
+
+async def test_warnings_that_are_too_large_are_not_stored(world: AgentsWorld) -> None:
+    async with world.running():
+        await started(world, "sh")
+        assert not (await warn(world, "x" * HELLO_BYTES_MAX)).description.warnings
+
+
+async def test_an_older_leader_gets_warnings_in_a_new_session(world: AgentsWorld) -> None:
+    welcome = Admission._welcome
+    with patch.object(Admission, "_welcome", lambda *a: replace(welcome(*a), takes_warnings=False)):
+        async with world.running():
+            entry = await started(world, "sh")
+            assert not (await warn(world, "full")).description.warnings
+            await entry.close()
+            assert (await warn(world, "full")).description.warnings == ("full",)
 
 
 async def test_an_open_remote_exec_does_not_keep_a_node_at_a_replaced_manager(

@@ -29,6 +29,7 @@ from common.protocol.dispatcher import (
     Redirect,
     Refused,
     SessionUpdate,
+    WarningsChanged,
     Welcome,
 )
 from common.protocol.endpoint_table import NetworkChange
@@ -169,7 +170,7 @@ class Agent:
         self._backoff = retries(host.rng)
         self._tasks = NodeTasks(executor, host.task_db, host.clock, host.boot_id, starts=0)
         self.unfinished_tasks = self._tasks.unfinished
-        self._described: NodeDescription | None = None
+        self._described = NodeDescription()
         self._manager = ""
         self._has_session = False
         self._hints: list[str] = []  # addresses of managers to try next
@@ -352,12 +353,16 @@ class Agent:
             await self._proxy.take(assign.routes)
         self._backoff.reset()
 
-    async def watch(self, is_in_use: Callable[[], bool]) -> None:
+    async def watch(
+        self,
+        is_in_use: Callable[[], bool],
+        send: Callable[[WarningsChanged], Awaitable[None]] | None,
+    ) -> None:
         """Raise _NewSessionNeeded when the agent needs a new session.
 
         It needs one if there is another manager to try, or if the node's description has changed.
         While clients use the session, a changed description has to wait, but at most `HOLD_S`
-        seconds.
+        seconds. With `send`, changed warnings need no new session.
         """
         told_at = _now()  # last time when the managers had the current description
         while True:
@@ -365,6 +370,9 @@ class Agent:
             await asyncio.sleep(min(self._heartbeat_s, DESCRIBE_S))
             await self._networks.moved(DESCRIBE_S)
             described, now = await self._host.describe(), _now()
+            if send and (warnings := described.warnings) != self._described.warnings:
+                await send(WarningsChanged(warnings=warnings))
+                self._described = msgspec.structs.replace(self._described, warnings=warnings)
             if described == self._described:
                 told_at = now
             waits = is_in_use() and now - told_at < HOLD_S

@@ -58,7 +58,7 @@ class Copies:
     def note(self, address: str) -> None:
         """Warn for a while of a copy at `address`. "" ends the warning."""
         before = self.warnings
-        # Each new text needs a new session, so several copies are named one after the other.
+        # The managers store each new text, so several copies are named one after the other.
         if not before or address in ("", self._copy):
             self._copy, self._until = address, asyncio.get_running_loop().time() + FORGET_S
         if self.warnings and not before:
