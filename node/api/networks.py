@@ -1,6 +1,7 @@
 """Routes of /networks: the overlay networks of the cluster, and this node's own networks."""
 
 import contextlib
+import json
 from collections.abc import Callable, Iterable
 from ipaddress import ip_address, ip_interface, ip_network
 from typing import Any
@@ -8,10 +9,11 @@ from typing import Any
 from aiohttp import web
 
 from common.docker.list_filters import check_names, has_label, id_matches, name_matches, parse_bool
-from common.errors import Conflict, Forbidden, Invalid, NotFound
+from common.errors import Conflict, Forbidden, Invalid, NotFound, Unavailable
 from common.model.base import to_builtins
 from common.model.caller import restricted_caller
 from common.model.container import EndpointConfig, NetworkConnect, NetworkDisconnect
+from common.model.extension_labels import STACK
 from common.model.network import (
     IPAM,
     ON_EVERY_NODE,
@@ -23,7 +25,7 @@ from common.model.network import (
     ingress,
 )
 from common.protocol.endpoint_table import OverlayNetwork
-from node.api.cluster.on_leader import catch_up, manager_or_none, mark_stale, on_leader
+from node.api.cluster.on_leader import READ_WAIT_S, catch_up, manager_or_none, mark_stale, on_leader
 from node.api.cluster.services import leading_manager
 from node.api.network_peers import used_addresses, users
 from node.api.server import params
@@ -55,6 +57,11 @@ class NetworkRoutes:
 
     async def index(self, request: web.Request) -> web.StreamResponse:
         wanted, here = params.filters(request), self._daemon.manager
+        of_stack = any(text.partition("=")[0] == STACK for text in wanted.get("label", ()))
+        if here is None and of_stack:  # `docker stack` creates what is not listed
+            filters = json.dumps(wanted | {"scope": ["swarm"]})
+            if (told := await self._ask_leader_if_paused(request, filters=filters)) is not None:
+                return told
         fresh = here is None or await catch_up(here)
         rows = [*self._own(), *self._overlays(wanted)]
         found = [NETWORK_ROW.shown(request, row) for row in rows if matches(row, wanted)]
@@ -79,7 +86,12 @@ class NetworkRoutes:
             raise NotFound(f"network {ref} not found")
         here = manager_or_none(self._daemon)
         if here is None:
-            return shown(find(self._overlays({}), ref))
+            try:
+                return shown(find(self._overlays({}), ref))
+            except NotFound:
+                if (told := await self._ask_leader_if_paused(request, scope="swarm")) is None:
+                    raise
+                return told
         with contextlib.suppress(NotFound):
             return shown(self._among(self._ingress(), ref))
         # The cluster's store has no networks such as `host`. But clients ask whether a network
@@ -96,6 +108,19 @@ class NetworkRoutes:
         more = {"Status": addresses(row, used_addresses(view, network.id))}
         answer = shown(row | more | users(view, network.id, verbose=verbose))
         return answer if fresh else mark_stale(answer, here)
+
+    async def _ask_leader_if_paused(
+        self, request: web.Request, **query: str
+    ) -> web.StreamResponse | None:
+        """On a manager with a full disk, forward the request with the parameters in `query`.
+
+        Without a leader, return None, so that docker compose still works with this node's networks.
+        """
+        if self._daemon.swarm.paused:
+            with contextlib.suppress(Unavailable):
+                changed = request.clone(rel_url=request.rel_url.update_query(query))
+                return await self._daemon.forward(changed, READ_WAIT_S)
+        return None
 
     async def create(self, request: web.Request) -> web.StreamResponse:
         spec = await params.read(request, NetworkSpec)
@@ -137,7 +162,7 @@ class NetworkRoutes:
             with contextlib.suppress(NotFound):
                 await self._daemon.networks.remove(self._of_node(ref)["Id"])
                 return web.Response(status=204)
-        if manager_or_none(self._daemon) is None:
+        if manager_or_none(self._daemon) is None and not self._daemon.swarm.paused:
             text = f"network {ref} not found"
             if self._daemon.swarm.member is not None:
                 text += " on this node; networks of the cluster are removed at a manager"

@@ -207,3 +207,48 @@ async def test_without_a_leader_the_events_of_the_cluster_take_no_cpu_time() -> 
 
 def _not_found(ref: str) -> None:
     raise NotFound(ref)
+
+
+STACK = '{"label": ["com.docker.stack.namespace=shop"]'
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "forwarded", "without_leader"),
+    [
+        ("DELETE", "/networks/db", [{}], 503),
+        ("GET", "/networks/db", [{"scope": "swarm"}], 404),
+        (
+            "GET",
+            f"/networks?filters={STACK}}}",
+            [{"filters": STACK + ', "scope": ["swarm"]}'}],
+            200,
+        ),
+        ("GET", "/networks", [], 200),
+    ],
+)
+async def test_a_manager_with_a_full_disk_asks_the_leader_about_networks(
+    method: str, path: str, forwarded: list[dict[str, str]], without_leader: int
+) -> None:
+    queries, has_leader = [], True
+
+    async def forward(request: web.Request, wait_s: float) -> web.Response:
+        if not has_leader:
+            raise NoLeader
+        queries.append(dict(request.query))
+        return web.Response()
+
+    paused = SimpleNamespace(warning="the disk is full")
+    swarm = SimpleNamespace(state="active", member=None, error="", managers=(), paused=paused)
+    swarm.is_manager_starting_or_stopping = False
+    networks = SimpleNamespace(list=list, overlays=list, remove=_not_found)
+    daemon: Any = SimpleNamespace(
+        manager=None, swarm=swarm, networks=networks, forward=forward, disk_warnings=()
+    )
+    app = web.Application(middlewares=[api._errors(())])
+    for route in NetworkRoutes(daemon).routes():
+        app.router.add_route(route.method, route.path, route.handler)
+    async with TestClient(TestServer(app)) as client:
+        assert (await client.request(method, path)).status == 200
+        assert queries == forwarded
+        has_leader = False
+        assert (await client.request(method, path)).status == without_leader
