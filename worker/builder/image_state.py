@@ -165,7 +165,22 @@ def key(before: State, told: str, depends: Sequence[object] | None = None) -> st
     rules = _rules(told)
     if depends is None:
         return digest_of(before.id, told, *rules)
-    return digest_of(*_layers(before), json.dumps(depends), told, *rules)
+    earlier = [] if rules else _commands_without_layer(before)  # they cannot affect a COPY
+    return digest_of(*_layers(before), json.dumps(depends), told, *rules, *earlier)
+
+
+def _commands_without_layer(state: State) -> list[str]:
+    """Return the id and time of each RUN in the history that changed no file of the image.
+
+    Later commands still depend on such a RUN: it may have compiled into a cache mount, or the user
+    changes it to make them run again.
+    """
+    return [
+        f"{line[_STEP]} {line.get('created')}"
+        for line in _history(state)
+        if _STEP in line and line.get("empty_layer")
+        if (line.get("created_by") or "").startswith("RUN ")
+    ]
 
 
 def _rules(told: str) -> list[str]:

@@ -117,3 +117,32 @@ async def test_commands_that_are_split_differently_share_no_cached_result(
     for words in '"a b"', '"a", "b"', '"a b"':
         await node.build(Request(text=f'FROM {node.base}\nRUN ["mkdir", {words}]'))
     assert execute.await_count == 2
+
+
+@pytest.mark.parametrize(
+    "first",
+    [
+        "RUN compile {}",
+        "RUN --mount=from=source,target=/src --mount=type=cache,target=/out compile",
+        "ENV A={}\nRUN compile\nENV A=",
+    ],
+)
+async def test_commands_run_again_after_a_changed_command_that_leaves_no_layer(
+    node: Node, monkeypatch: pytest.MonkeyPatch, first: str
+) -> None:
+    monkeypatch.setattr(StageBuilder, "_execute", execute := AsyncMock(return_value=None))
+
+    async def commands(version: int, day: int) -> int:
+        execute.reset_mock()
+        text = (
+            f"FROM {node.base} AS source\nWORKDIR /{version}\n"
+            f"FROM {node.base}\nLABEL day={day}\n{first.format(version)}\nWORKDIR /app\n"
+            "RUN --mount=type=cache,target=/out cp /out/program ."
+        )
+        await node.build(Request(text=text))
+        return execute.await_count
+
+    assert await commands(version=1, day=1) == 2
+    assert await commands(version=2, day=2) == 2
+    assert await commands(version=2, day=3) == 0
+    assert await commands(version=1, day=4) == 0
