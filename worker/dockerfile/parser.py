@@ -141,7 +141,7 @@ def _directives(lines: Iterable[str]) -> str:
             raise failure(number, f"invalid escape token {match[2]!r} does not match ` or \\")
         if name == "syntax":
             try:
-                check_syntax(match[2])
+                check_syntax(match[2].split()[0])
             except ValueError as error:
                 raise failure(number, error) from error
         seen[name] = match[2]

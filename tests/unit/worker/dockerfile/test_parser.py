@@ -50,3 +50,7 @@ def test_flags_are_separated_from_the_arguments() -> None:
 def test_dockerfile_syntax_errors_name_the_line(text: str, why: str) -> None:
     with pytest.raises(Invalid, match=why):
         read(text)
+
+
+def test_a_remark_may_follow_the_image_of_the_syntax_directive() -> None:
+    assert read("# syntax=docker/dockerfile:1.7 # for --mount\nFROM a").lines[0].name == "FROM"
