@@ -230,7 +230,8 @@ class RunMounts:
             target, read_only = mount.options["target"], mount.is_read_only
             if mount.kind == "tmpfs":
                 size = mount.options.get("size", "")
-                memory[target] = f"exec,size={size}" if size else "exec"
+                flags = "ro,exec" if read_only else "exec"
+                memory[target] = f"{flags},size={size}" if size else flags
                 continue
             if mount.kind == "cache":
                 content = partial(self._copied, fd, source) if fd >= 0 else None

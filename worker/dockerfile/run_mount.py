@@ -21,7 +21,7 @@ _OPTIONS = {
     "cache": {
         "target", "source", "from", "id", "sharing", "mode", "uid", "gid", "readonly", "readwrite",
     },
-    "tmpfs": {"target", "size"},
+    "tmpfs": {"target", "size", "readonly", "readwrite"},
     "secret": {"target", "id", "source", "readonly", "required", "mode", "uid", "gid", "env"},
     "ssh": {"target", "id", "required", "mode", "uid", "gid"},
 }  # fmt: skip

@@ -131,3 +131,13 @@ async def test_a_stored_cache_that_is_a_link_is_replaced(tmp_path: Path) -> None
     (tmp_path / directory_name(mount)).symlink_to(tmp_path)
     async with contextlib.AsyncExitStack() as stack:
         assert os.listdir(await Caches(tmp_path).enter(mount, stack)) == []
+
+
+@pytest.mark.parametrize(("option", "expect"), [("rw", "exec"), ("ro", "ro,exec")])
+async def test_a_tmpfs_mount_may_say_whether_it_is_writable(
+    tmp_path: Path, option: str, expect: str
+) -> None:
+    do = Run(Command(("true",)), (read_mount(f"type=tmpfs,target=/m,{option}"),))
+    mounts = RunMounts(Workspace(tmp_path), Caches(tmp_path), HostConfig(), {})
+    await mounts.read(do, AsyncMock(), str, str)
+    assert (await mounts.host(contextlib.AsyncExitStack())).tmpfs == {"/m": expect}
