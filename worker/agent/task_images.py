@@ -15,6 +15,7 @@ from common.docker.image_reference import Reference, is_shared, parse
 from common.errors import Forbidden, Invalid, NotFound, ShoalError, Unavailable
 from common.model.image import RegistryAuth
 from worker.agent.timing import BRIEF_S
+from worker.images.store.manifest import platform
 from worker.images.store.singleflight import SingleFlight
 
 if TYPE_CHECKING:
@@ -58,17 +59,27 @@ class TaskImages:
             await pull()
             return
         self._images.on_use(image.id)  # so that the image cleaner does not remove it now
-        tag = registry_tag(name, image)
+        is_foreign = self._is_foreign(name, image)
+        tag = parse(name) if is_foreign and "@" in name else registry_tag(name, image)
         if tag is None:
             return
         # A task must not get the answer to another task's credentials.
         key = f"{name} {hash(auth)}"
         try:
             digest = await self._lookups.run(key, lambda _: self._digest(tag, auth), _no_progress)
-            if tag.with_digest(digest).familiar not in image.repo_digests:
+            if is_foreign or tag.with_digest(digest).familiar not in image.repo_digests:
                 await self._pulls.run(f"{key} {digest}", pull, _no_progress)
         except ShoalError as error:
             log.warning("using this node's image %s, which may be outdated: %s", name, error)
+
+    def _is_foreign(self, name: str, image: "Image") -> bool:
+        """Whether `image` is for another platform, and its index may have one for this node.
+
+        `pull --platform` gives such an image the tag and the digest of the whole index.
+        """
+        if is_shared(name) or image.platform.rank(platform()) is not None:
+            return False
+        return len(self._images.record(image.id).manifests) > 1
 
     async def check_right(self, name: str, auth: RegistryAuth | None, stack: str) -> None:
         """Raise Forbidden unless `stack` may use this node's image `name`. Raises NotFound."""

@@ -10,7 +10,7 @@ from common.config import DaemonConfig
 from common.docker.image_reference import parse
 from tests.support.registry import TestImage, digest, index, layer
 from tests.unit.worker.images.test_shared_images import imported
-from worker.agent.task_images import registry_tag
+from worker.agent.task_images import TaskImages, registry_tag
 from worker.images.image_service import Images
 from worker.images.store.manifest import platform
 
@@ -48,6 +48,7 @@ async def test_a_build_keeps_its_platforms_when_its_shared_name_expires(images: 
 def serve(images: Images, monkeypatch: pytest.MonkeyPatch, *offered: tuple[TestImage, str]) -> str:
     """Let the tag 1 of each repository be an index of `offered`, and return its digest."""
     files = {"1": index(*offered)}
+    files[digest(files["1"])] = files["1"]
     for image, _ in offered:
         files |= {**image.blobs, digest(image.manifest): image.manifest}
     source = AsyncMock()
@@ -74,3 +75,28 @@ async def test_a_tag_stands_for_the_platforms_of_the_last_build(images: Images) 
     for other in (first, second, first):
         await images.join([own, other], [parse("team/web:1")])
         assert await images.tagged_platforms() == {own, other}
+
+
+@pytest.mark.parametrize("is_pinned", [False, True])
+async def test_a_task_does_not_get_what_was_pulled_for_another_platform(
+    images: Images, monkeypatch: pytest.MonkeyPatch, is_pinned: bool
+) -> None:
+    own, other = (TestImage(layer({name: b""}), architecture=name) for name in (OWN, OTHER))
+    both = serve(images, monkeypatch, (own, OWN), (other, OTHER))
+    monkeypatch.setattr(images, "digest", AsyncMock(return_value=both))
+    await images.pull("base:1", platform=OTHER)
+    name = f"base:1@{both}" if is_pinned else "base:1"
+    await TaskImages(images).ensure(name, None, AsyncMock(return_value=None))
+    assert images.get(name).id == own.id
+
+
+async def test_a_task_gets_another_platform_if_the_image_has_no_better_one(
+    images: Images, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The node may have an emulator."""
+    other = TestImage(architecture=OTHER)
+    only = serve(images, monkeypatch, (other, OTHER))
+    monkeypatch.setattr(images, "digest", AsyncMock(return_value=only))
+    await images.pull("base:1", platform=OTHER)
+    await TaskImages(images).ensure(f"base@{only}", None, AsyncMock(return_value=None))
+    assert images.get(f"base@{only}").id == other.id
