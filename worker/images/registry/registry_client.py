@@ -261,6 +261,8 @@ class Connection:
 
     def _tries(self, error: BaseException | None, wanted: "_Wanted") -> int:
         """Return how often in all to send a request that fails with `error`; None: by status."""
+        if error is None and self._host.mirror and wanted.method == "HEAD":
+            return 1  # tasks wait only briefly for a digest, and the registry can answer instead
         if isinstance(error, aiohttp.ConnectionTimeoutError):
             return 1 if self._host.mirror else 2  # the kernel has already repeated its packets
         if isinstance(error, TimeoutError):

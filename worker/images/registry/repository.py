@@ -77,6 +77,10 @@ class Repository:
             return await self._from_any(lambda source: self._digest(source, target))
         except _NoDigest:  # callers then request the manifest, which also shows errors
             return ""
+        except Unavailable:
+            if len(self._sources) == 1:
+                raise
+            return ""  # a mirror has answered without a digest, and may still have the manifest
 
     async def manifest(self, target: str) -> tuple[str, bytes]:
         """Return the digest and the contents of a manifest or index, by tag or digest.

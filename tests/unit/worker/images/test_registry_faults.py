@@ -29,10 +29,10 @@ def no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @contextlib.asynccontextmanager
-async def connected(answer) -> AsyncIterator[Connection]:
+async def connected(answer, mirror: bool = False) -> AsyncIterator[Connection]:
     async with RawTestServer(answer) as server:
         name, sessions = f"127.0.0.1:{server.port}", Web(Proxies())
-        host = Host(name=name, bases=(f"http://{name}",), insecure=True, local=True)
+        host = Host(name=name, bases=(f"http://{name}",), insecure=True, local=True, mirror=mirror)
         try:
             yield Connection(sessions, host, (), None)
         finally:
@@ -138,3 +138,36 @@ async def test_a_mirrors_url_may_have_a_login(tmp_path: Path) -> None:
         mirror = Connection(plain._web, *Hosts(config).mirrors(NAME.host), (), None)
         async with mirror.get("/v2/") as response:
             assert (response.status, mirror.host) == (200, plain.host)
+
+
+async def test_a_busy_mirror_does_not_delay_the_digest_of_a_tag() -> None:
+    """A task waits only briefly for the digest, and then runs the node's old image."""
+    asked = []
+
+    async def busy(request: web.BaseRequest) -> web.Response:
+        asked.append(request.method)
+        return web.Response(status=503)
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        return web.Response(headers={"Docker-Content-Digest": BLOB.digest})
+
+    async with connected(busy, mirror=True) as mirror, connected(answer) as registry:
+        assert await Repository(NAME, [mirror, registry]).digest("1") == BLOB.digest
+    assert asked == ["HEAD"]
+
+
+@pytest.mark.parametrize("status", [200, 405, 503])
+async def test_a_mirror_that_names_no_digest_works_without_the_registry(status: int) -> None:
+    body = index((TestImage(), "amd64"))
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        return web.Response(status=status if request.method == "HEAD" else 200, body=body)
+
+    async def drop(request: web.BaseRequest) -> web.Response:
+        request.transport.abort()
+        return web.Response()
+
+    async with connected(answer, mirror=True) as mirror, connected(drop) as registry:
+        resolver, repository = Resolver(), Repository(NAME, [mirror, registry])
+        for _ in range(2):  # the second time, the digest is requested first
+            assert (await resolver.resolve(repository, NAME)).digest == digest(body)
