@@ -492,19 +492,31 @@ def _print(*values: Any) -> str:
 def _printf(text: str, *values: Any) -> str:
     if _WIDE.search(text):
         raise BadTemplate(f"printf {text[:80]!r}: a value can have at most 999 letters")
-    verbs = [verb for verb in _VERB.findall(text) if verb != "%"]
-    words = [
-        json.dumps(value, ensure_ascii=False)
-        if verb == "q" and isinstance(value, str)
-        else value
-        if type(value) in (int, float) and verb != "v"
-        else shown(value)
-        for verb, value in itertools.zip_longest(verbs, values)
-    ]
-    text = _VERB.sub(lambda verb: f"{verb[0][:-1]}s" if verb[1] in "vqt" else verb[0], text)
-    return text % tuple(words[: len(values)])
+    verbs = [verb[0] for verb in _VERB.finditer(text) if verb[1] != "%"]
+    words = [_for_verb(verb or "", value) for verb, value in itertools.zip_longest(verbs, values)]
+    return _VERB.sub(_python_verb, text) % tuple(words[: len(values)])
 
 
+def _python_verb(verb: re.Match[str]) -> str:
+    if _ZEROS.fullmatch(verb[0]):
+        return "%s"
+    return f"{verb[0][:-1]}s" if verb[1] in "vqt" else verb[0]
+
+
+def _for_verb(verb: str, value: Any) -> Any:
+    """Return what Python's % needs to print `value` as Go does for a `verb` such as %02s."""
+    is_number = type(value) in (int, float)
+    if is_number and not verb.endswith("v"):
+        return value
+    if verb.endswith("q") and isinstance(value, str):
+        return json.dumps(value, ensure_ascii=False)
+    if zeros := _ZEROS.fullmatch(verb):  # Python fills texts only with spaces
+        text, width = format(shown(value), zeros[2] or ""), int(zeros[1])
+        return text.zfill(width) if is_number else text.rjust(width, "0")
+    return shown(value)
+
+
+_ZEROS = re.compile(r"%0++(\d++)(\.\d+)?[sv]")
 _VERB = re.compile(r"%[-+ #0]*+\d*+(?:\.\d+)?([a-zA-Z%])")
 
 
@@ -518,8 +530,8 @@ FUNCTIONS: dict[str, Callable[..., Any]] = {
     "split": lambda text, by: text.split(by),
     "upper": lambda text: shown(text).upper(),
     "lower": lambda text: shown(text).lower(),
-    "title": lambda text: shown(text).title(),
-    "pad": lambda text, before, after: " " * before + shown(text) + " " * after,
+    "title": lambda text: re.sub(r"\b\w", lambda first: first[0].title(), shown(text)),
+    "pad": lambda text, before, after: shown(text) and " " * before + shown(text) + " " * after,
     "truncate": lambda text, most: shown(text)[:most],
     "println": lambda *values: " ".join(map(shown, values)) + "\n",
     "print": _print,

@@ -60,6 +60,10 @@ WEB: dict[str, Any] = {
         ('{{"}}"}}', "}}"),
         ('<{{index .Health "a"}}>', "<>"),
         ("{{index .Health 0}}", None),
+        ('{{printf "%02s %03v %03v %-03s|%10s" "1" 7 -7 "a" "b"}}', "01 007 -07 a  |         b"),
+        ('{{printf "%04.2s %02d" "abc" 1}}', "00ab 01"),
+        ('{{title "shop_webAPI k8s-db"}}', "Shop_webAPI K8s-Db"),
+        ('<{{pad "" 1 1}}{{pad "a" 1 2}}>', "< a  >"),
         ('{{printf "%t %+v %.2v 5%%v" .Up .Labels .Name}}', "true map[a:1 b:2] we 5%v"),
     ],
 )

@@ -22,7 +22,7 @@ CONTEXT = Context(
         ('{{if eq .Task.Slot "1"}}first{{else}}other{{end}}', "first"),
         ('{{eq (len .Task.Slot) 1}} {{ne .Service.Labels.tier "back"}}', "true true"),
         ('{{join "-" .Service.Name .Task.Slot}}', "web-1"),
-        ('{{printf "%s%03s" .Service.Name .Task.Slot}}', "web  1"),
+        ('{{printf "%s%03s" .Service.Name .Task.Slot}}', "web001"),
         ('{{with index .Service.Labels "tier"}}{{.}}{{end}}', "front"),
         ("{{range $k, $v := .Service.Labels}}{{$k}}={{$v}}{{end}}", "tier=front"),
         ('{{index .Node.Labels "none"}}|{{env "A"}}|{{env "NONE"}}|', "|a||"),
