@@ -14,6 +14,13 @@ class _Struct(dict[str, Any]):
         return True
 
 
+class _ManagerStatus(Fields):
+    """The API leaves out `Leader` if it is false, but scripts compare it with "false"."""
+
+    def __missing__(self, name: str) -> Any:
+        return False if name == "Leader" else None
+
+
 class Details(Fields):
     """An object in the API's form. As with docker, `.ID` also means the field `Id`."""
 
@@ -23,6 +30,8 @@ class Details(Fields):
             case {"Spec": {"Mode": dict(modes)} as spec}:
                 empty = {name: _Struct() for name, mode in modes.items() if mode == {}}
                 self["Spec"] = {**spec, "Mode": modes | empty}
+            case {"ManagerStatus": dict(status)}:
+                self["ManagerStatus"] = _ManagerStatus(status)
 
     def __missing__(self, name: str) -> Any:
         return self.get("Id") if name == "ID" else None

@@ -163,3 +163,9 @@ def test_the_mode_of_a_global_service_is_true() -> None:
     template = Template("{{if .Spec.Mode.Global}}global {{json .Spec.Mode}}{{end}}")
     assert template.render(Details({"Spec": {"Mode": {"Global": {}}}})) == 'global {"Global":{}}'
     assert template.render(Details({"Spec": {"Mode": {"Replicated": {"Replicas": 1}}}})) == ""
+
+
+def test_a_manager_that_does_not_lead_shows_false() -> None:
+    template = Template("{{.ManagerStatus.Leader}} {{json .ManagerStatus}}")
+    assert template.render(Details({"ManagerStatus": {"Addr": "b"}})) == 'false {"Addr":"b"}'
+    assert template.render(Details({"ManagerStatus": {"Leader": True}})) == 'true {"Leader":true}'
