@@ -19,6 +19,7 @@ from typing import TypeVar
 import msgspec
 
 from common.disk import files
+from common.disk.reserve import is_full
 
 COPY, DAMAGED = ".copy", ".damaged"
 _FIELD = b',"crc32":"'
@@ -156,7 +157,12 @@ def _restore(path: Path, parse: Callable[[bytes], T], error: Exception) -> tuple
         put_aside(path, error, "It was restored from its copy: nothing is missing.")
     else:  # an empty file can remain after a power failure
         log.warning("%s was empty or missing; it was restored from its copy", path)
-    files.replace(path, data)
+    try:
+        files.replace(path, data)
+    except OSError as failure:
+        if not is_full(failure):
+            raise
+        _copy_of(path).replace(path)  # needs no space; the next read or write makes a new copy
     return (value,)
 
 

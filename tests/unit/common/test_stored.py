@@ -202,3 +202,17 @@ def test_the_search_for_damaged_files_skips_a_directory_that_is_removed(tmp_path
     monkeypatch.setattr(os, "scandir", remove_first)
     assert stored.damaged_files(tmp_path, ["*/*"]) == [tmp_path / "stays" / "x.damaged"]
     assert not (tmp_path / "gone").exists()
+
+
+@pytest.mark.parametrize("damaged", [b"", b"{"])
+def test_a_file_is_restored_from_its_copy_on_a_full_disk(path, monkeypatch, damaged):
+    def full(*_, **__):
+        raise OSError(28, "No space left on device")
+
+    path.write_bytes(damaged)
+    with monkeypatch.context() as patch:
+        patch.setattr(stored.files, "replace", full)
+        assert stored.read(path, parse) == VALUE
+        assert parse(path.read_bytes()) == VALUE
+    assert stored.read(path, parse) == VALUE
+    assert path.with_name("volume.json.copy").read_bytes() == path.read_bytes()
