@@ -20,12 +20,15 @@ class _Kind(NamedTuple):
 
 
 _LIST = "shoal system df --verbose"
-# The keys are directories under the state directory, but the logs are in `containers`.
+# The keys are directories under the state directory, but the logs are in `containers`, and the
+# copies in `volumes`.
 _KINDS = {
     "images": _Kind("images", "shoal image prune --all"),
     "logs": _Kind("logs of containers", _LIST),
     "containers": _Kind("files of containers", _LIST),
     "volumes": _Kind("volumes", _LIST),
+    "copies": _Kind("temporary copies of volumes"),
+    "restic": _Kind("the cache of backups"),
     "builds": _Kind("caches of builds", "shoal builder prune --all"),
     "backups": _Kind("backups of the cluster"),
     "swarm": _Kind("the cluster's log"),
@@ -52,7 +55,8 @@ def measure(state_dir: Path, place: Path, names: Mapping[str, str] = {}) -> list
         # An unreadable file must not prevent the warning that the disk is full.
         with contextlib.suppress(OSError):
             directory = (state_dir / kind).resolve()
-            if kind != "logs" and directory.is_dir() and directory.stat().st_dev == disk:
+            is_own = kind not in ("logs", "copies")
+            if is_own and directory.is_dir() and directory.stat().st_dev == disk:
                 found += _of_kind(kind, directory, names)
     return found
 
@@ -69,7 +73,9 @@ def _of_kind(kind: str, directory: Path, names: Mapping[str, str]) -> Iterator[C
         mounted = {Path(mount.point).parent for mount in read_mounts()}
         for one in directory.iterdir():
             if one not in mounted:
-                yield Consumer(kind, disk_usage(one, holes=False), one.name)
+                # Backups, restores and moves work under names that no volume can have.
+                of = "copies" if one.name.startswith(".") else kind
+                yield Consumer(of, disk_usage(one, holes=False), one.name)
     else:
         yield Consumer(kind, disk_usage(directory, holes=False))
 

@@ -123,3 +123,21 @@ def test_an_unreadable_directory_does_not_prevent_the_warning(
         (tmp_path / name).mkdir()
     monkeypatch.setattr(consumers, "disk_usage", usage)
     assert consumers.measure(tmp_path, tmp_path) == [Consumer("builds", GB)]
+
+
+@pytest.mark.parametrize(
+    ("directory", "name"),
+    [
+        ("volumes/.0.removing/save/pool", "temporary copies of volumes"),
+        ("volumes/.m1.incoming/_data", "temporary copies of volumes"),
+        ("restic/cache", "the cache of backups"),
+    ],
+)
+def test_files_of_backups_and_moves_are_named_as_such(
+    tmp_path: Path, directory: str, name: str
+) -> None:
+    (tmp_path / directory).mkdir(parents=True)
+    (tmp_path / directory / "file").write_bytes(b"x" * 11_000_000)
+    found = consumers.measure(tmp_path, tmp_path)
+    assert consumers.largest(consumers.totals(found)) == f"{name} 11 MB"
+    assert consumers.advice(found) == ""
