@@ -220,7 +220,8 @@ class DockerPlugins:
         try:
             if words := _error_text(status, said):
                 raise PluginError(f"plugin {name!r}: {words}")
-            return go_json_reader.decode(said or b"{}", answer)
+            is_empty = said.strip() in (b"", b"null")
+            return go_json_reader.decode(b"{}" if is_empty else said, answer)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             # The message does not contain the answer, because the answer can contain a secret.
             raise Unavailable(

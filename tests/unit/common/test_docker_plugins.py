@@ -160,7 +160,7 @@ async def test_the_error_text_of_a_plugin_is_shown(
     plugin.answers["VolumeDriver.Mount"] = b'{"Err": "busy"}'
     with pytest.raises(PluginError, match="'disks': busy"):
         await mount(plugins)
-    for nothing in (b"", b"{}", b'{"Err": null, "Mountpoint": null}'):
+    for nothing in (b"", b"\n", b"null\n", b"{}", b'{"Err": null, "Mountpoint": null}'):
         plugin.answers["VolumeDriver.Mount"] = nothing
         assert await mount(plugins) is None
 
