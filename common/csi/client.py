@@ -72,7 +72,7 @@ class Plugin:
         client, what = self._client, f"plugin {self._name}: {method.partition('/')[2]}"
         ask = client.UnaryUnaryMethod(self._channel, f"/csi.v1.{method}", sent, comes)
         work = (self._name, method, request.get("volume_id") or request.get("name", ""))
-        deadline_s = self._time_limits.pop(work, SLOW_S) if method in _SLOW else CALL_S
+        deadline_s = self._time_limits.get(work, SLOW_S) if method in _SLOW else CALL_S
         try:
             async with asyncio.timeout(deadline_s), ask.open() as stream:
                 await stream.send_message(request, end=True)
@@ -83,13 +83,14 @@ class Plugin:
             raise PluginFailed(f"{what} took longer than {deadline_s:g} s") from error
         except client.GRPCError as error:
             status, text = error.status.name, error.message or "no reason given"
-            raise PluginFailed(
-                f"{what}: {text} ({status})", final=status not in _MAY_CONTINUE
-            ) from error
+            if final := status not in _MAY_CONTINUE:
+                self._time_limits.pop(work, None)
+            raise PluginFailed(f"{what}: {text} ({status})", final=final) from error
         except Exception as error:  # grpclib can raise any exception after an unexpected answer
             raise PluginFailed(f"{what}: {describe(error)}") from error
         if answer is None:
             raise PluginFailed(f"{what}: there was no answer")
+        self._time_limits.pop(work, None)
         return answer
 
 

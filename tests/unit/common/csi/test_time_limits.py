@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
+from grpclib import GRPCError, Status
 
 from common.csi.client import Plugin, PluginFailed
 
@@ -16,7 +17,7 @@ class Client:
     After a call that was given up, the plugin starts again.
     """
 
-    GRPCError = PermissionError  # an error that this test never raises
+    GRPCError = GRPCError
 
     def __init__(self, needs_s: float) -> None:
         self.needs_s = needs_s
@@ -55,3 +56,20 @@ async def test_calls_that_delay_other_work_keep_a_short_time_limit(method: str) 
     for _ in range(2):
         with pytest.raises(PluginFailed, match="took longer than 15 s"):
             await plugin.call(method)
+
+
+async def test_a_plugin_that_is_still_busy_keeps_its_longer_time_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def busy() -> None:
+        raise GRPCError(Status.ABORTED, "an operation is pending")
+
+    client = Client(200)
+    plugin = Plugin("fake", None, client, {})
+    with pytest.raises(PluginFailed, match="longer than 120 s"):
+        await plugin.call("Node/NodeStageVolume", volume_id="v1")
+    with monkeypatch.context() as patch:
+        patch.setattr(client, "recv_message", busy)
+        with pytest.raises(PluginFailed, match="ABORTED"):
+            await plugin.call("Node/NodeStageVolume", volume_id="v1")
+    await plugin.call("Node/NodeStageVolume", volume_id="v1")
