@@ -27,6 +27,7 @@ from manager.scheduler.node_order_cache import NodeOrderCache
 from manager.scheduler.nodeinfo import SpecKey, spec_key
 from manager.scheduler.nodeset import NodeSet
 from manager.scheduler.placement import check, is_crowded_out, place
+from manager.scheduler.vacancies import Vacancies, slot_of
 from manager.specs.cluster_volumes import mounts
 from manager.specs.local_volumes import has_local_data, has_paths, volume_mounts
 from manager.specs.unfit_nodes import CROWDED_OUT, lack_something
@@ -61,6 +62,7 @@ class Scheduler:
         self._stuck: dict[str, None] = {}  # ids of tasks that wait until a node may be suitable
         # Ids of tasks that were just placed, and whose events have not arrived yet
         self._placed: set[str] = set()
+        self._vacancies = Vacancies()
         self._knows = False  # True: all nodes and tasks have been loaded
         # Until this time, wait for more nodes to connect to this new leader.
         self._resume_at: dt.datetime | None = None
@@ -75,9 +77,11 @@ class Scheduler:
         yield from for_each_in_chunks((yield from sorted_by_age(view.all(Node))), nodes.put_node)
         yield from for_each_in_chunks(view.find(ClusterVolume), nodes.volumes.put)
         self._dirty, self._stuck, self._placed = {}, {}, set()
+        self._vacancies = Vacancies()
 
         def learn(task: Task) -> None:
             nodes.put_task(task)
+            self._vacancies.note(task)
             self._note(task)
             if task.volumes:
                 nodes.volumes.put_task(task)
@@ -90,6 +94,8 @@ class Scheduler:
     def observe(self, event: Event) -> None:
         match event.object:
             case Task() as task:  # checked first, because most events are about tasks
+                if self._vacancies.slots and slot_of(task) in self._vacancies.slots:
+                    self._retry()
                 if task.id in self._placed:  # the task was already recorded when it was placed
                     if task.status.state.has_node:
                         self._placed.remove(task.id)
@@ -136,6 +142,8 @@ class Scheduler:
             freed = self._nodes.remove_task(task.id)
         else:
             freed = self._nodes.put_task(task)
+            if freed and self.waiting:
+                self._vacancies.note(task)
             self._note(task)
             old = event.old
             if _failed(task) and isinstance(old, Task) and not _failed(old):
@@ -176,12 +184,14 @@ class Scheduler:
     def wake_at(self) -> dt.datetime | None:
         """Return the time at which a pass is needed even without an event, or None.
 
-        At this time, an unused volume has to leave its node, or the wait for more nodes ends.
+        At this time, an unused volume has to leave its node, or a wait of tasks ends.
         """
-        moments = (self._nodes.volumes.wake_at, self._resume_at)
+        moments = (self._nodes.volumes.wake_at, self._resume_at, self._vacancies.until)
         return min((moment for moment in moments if moment is not None), default=None)
 
     def reconcile(self, tx: Tx, now: dt.datetime) -> None:
+        if self._vacancies.review(tx, now):
+            self._retry()
         waited, self._resume_at = self._resume_at, self._nodes.gathering_until(now)
         if self._resume_at is not None:
             self._stuck |= self._dirty
@@ -199,6 +209,9 @@ class Scheduler:
                 _end_task(tx, task, now)
             elif not _wants_place(task):
                 continue
+            elif task.status.err and self._vacancies.slots and not mounts(task.spec):
+                # A task with a cluster volume is not held, or the volume would leave its node.
+                self._stuck[task.id] = None
             elif task.node_id:
                 self._check(tx, task, now)
             elif has_local_data(task.spec) and self._place_with_data(tx, task, now):
@@ -388,7 +401,7 @@ def _made_room_at(view: View, id: str) -> dt.datetime:
     task = view.get(Task, id)
     if task is None or not task.status.err or not task.service_id:
         return ZERO_TIME
-    slot = view.find(Task, slot=(task.service_id, task.slot or task.node_id))
+    slot = view.find(Task, slot=slot_of(task))
     stopped = (old for old in slot if old.node_id and not old.desired_state.to_run)
     return max((old.updated_at for old in stopped), default=ZERO_TIME)
 

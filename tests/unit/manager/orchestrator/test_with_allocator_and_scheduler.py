@@ -396,3 +396,33 @@ async def test_an_update_does_not_complete_if_no_task_has_a_node(full_world: Wor
     await asyncio.sleep(10)
     await full_world.update(web, image="web:2")
     await full_world.state(web, "paused")
+
+
+async def crash_while_another_waits(world: World, **settings: Any) -> tuple[Service, Service]:
+    size: dict[str, Any] = {"constraints": ["node.id==n1"], "memory": 6 * build.GIB}
+    db = await world.create("db", **size, **settings)
+    await world.all_running(db, 1)
+    other = await world.create("other", **size)
+    await asyncio.sleep(10)
+    [task] = world.tasks(db.id)
+    await world.put(replace(task, status=replace(task.status, state=TaskState.FAILED)))
+    return db, other
+
+
+@pytest.mark.parametrize("global_", [False, True])
+@pytest.mark.parametrize("new_leader", [False, True])
+async def test_the_room_of_a_crashed_task_goes_to_its_replacement(
+    full_world: World, global_: bool, new_leader: bool
+) -> None:
+    db, _ = await crash_while_another_waits(full_world, global_=global_)
+    if new_leader:
+        await full_world.leader.kill()
+        full_world.leader.start()
+    await full_world.all_running(db, 1)
+
+
+async def test_a_crashed_task_that_is_not_replaced_keeps_no_room(full_world: World) -> None:
+    _, other = await crash_while_another_waits(full_world, restart=RestartPolicy(condition="none"))
+    began = full_world.now
+    await full_world.all_running(other, 1)
+    assert full_world.now - began < 1

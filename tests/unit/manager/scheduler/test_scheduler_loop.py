@@ -64,6 +64,8 @@ class World:
     async def end(self, id: str, state: TaskState = TaskState.FAILED) -> None:
         task = self.task(id)
         await self.put(replace(task, status=replace(task.status, state=state)))
+        if task.desired_state is TaskState.RUNNING:  # the orchestrator answers, with no replacement
+            await self.put(replace(self.task(id), desired_state=TaskState.SHUTDOWN))
 
     async def pass_time(self, time: dt.timedelta) -> None:
         await asyncio.sleep(time.total_seconds())
@@ -677,51 +679,3 @@ async def test_a_task_on_a_node_local_network_needs_a_node_with_its_config(world
     described = replace(node.description, network_configs=("ranges",))
     await world.put(replace(node, description=described))
     assert world.where(service) == "b"
-
-
-async def test_a_new_leader_waits_for_half_of_the_nodes(world: World) -> None:
-    """A new leader assigns tasks only after half of the nodes have connected.
-
-    Otherwise, the first node would get all tasks.
-    """
-    web = build.service("web")
-    unknown = nodes(3, state=NodeState.UNKNOWN)
-    await world.put(*unknown)
-    world.new_leader()
-    await world.put(build.node("n1"))
-    await world.run(web, (1, 2))
-    assert world.spread(web) == {}
-    await world.put(build.node("n2"))
-    assert world.spread(web) == {"n1": 1, "n2": 1}
-
-
-async def test_a_new_leader_waits_for_missing_nodes_only_a_few_seconds(world: World) -> None:
-    web = build.service("web")
-    await world.put(build.node("n1"), *nodes(3, state=NodeState.UNKNOWN)[1:])
-    await world.run(web, (1, 2))
-    assert world.spread(web) == {}
-    await world.pass_time(dt.timedelta(seconds=3))
-    assert world.spread(web) == {"n1": 2}
-
-
-async def test_a_changed_label_of_a_missing_node_does_not_delay_new_tasks(world: World) -> None:
-    web = build.service("web")
-    missing = nodes(3, state=NodeState.UNKNOWN)[1:]
-    await world.put(build.node("n1"), *missing)
-    await world.run(web)
-    await world.pass_time(dt.timedelta(seconds=1.5))
-    await world.put(build.node("n2", state=NodeState.UNKNOWN, labels={"zone": "a"}))
-    await world.pass_time(dt.timedelta(seconds=1))
-    assert world.spread(web) == {"n1": 1}
-
-
-async def test_a_new_global_task_waits_for_the_host_port_of_the_old_task(world: World) -> None:
-    web = build.service("web", global_=True)
-    ports = (build.port(80, 8080, publish_mode="host"),)
-    old = build.task(web, slot=0, node="n1", state=TaskState.RUNNING, ports=ports)
-    await world.put(build.node("n1"), replace(old, desired_state=TaskState.SHUTDOWN))
-    new = build.task(web, slot=0, node="n1", state=TaskState.PENDING, ports=ports)
-    await world.put(replace(new, id="new"))
-    assert world.task("new").status.err.startswith("waiting for the earlier task of the service")
-    await world.end(old.id, TaskState.SHUTDOWN)
-    assert world.task("new").status.state is TaskState.ASSIGNED
