@@ -486,3 +486,28 @@ async def test_a_copy_has_the_files_of_mounts_within_a_bind(
     finally:
         await run_in_own_thread(lambda: subprocess.check_call(["umount", "-l", disk]))
     assert list(found) == ["data", "data/disk", "data/disk/f", "data/scratch"]
+
+
+@pytest.mark.parametrize("end", ["kill", "restart"])
+async def test_a_copy_has_the_volumes_of_a_container_that_ends_meanwhile(
+    engine: Engine, end: str
+) -> None:
+    script = "truncate -s 8M /d/big; touch /d/volume/f"
+    ref = await container(engine, script, volumes={"/d/volume": {}}, stop_timeout=0)
+    chunks = engine.files.read(ref, "/d")
+    first = await anext(chunks)
+    await getattr(engine, end)(ref)
+    assert "d/volume/f" in members(first + await whole(chunks))
+
+
+async def test_a_copy_reaches_the_volume_of_a_container_that_ends_meanwhile(engine: Engine) -> None:
+    ref = await container(engine, "true", volumes={"/volume": {}})
+
+    async def upload() -> AsyncIterator[bytes]:
+        data = archive(("big", bytes(8 << 20)), ("sub", None), ("sub/f", b"late"))
+        yield data[: 4 << 20]
+        await engine.kill(ref)
+        yield data[4 << 20 :]
+
+    await engine.files.write(ref, "/volume", upload())
+    assert await content(engine, ref, "/volume/sub/f") == b"late"

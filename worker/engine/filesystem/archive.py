@@ -167,16 +167,15 @@ class Files:
         can be replaced, but are hidden while the container runs.
         """
         if container.live:
+            opened = contextlib.ExitStack()
             try:
-                fd = rootfs.running(container.pid, container.id)
+                fd = opened.enter_context(rootfs.running(container.pid, container.id))
             except ProcessLookupError:  # the container has just ended
                 async with at_most(_END_S):
                     await container.until(lambda c: not c.live or c.removed)
             else:
-                try:
+                with opened:
                     yield Root(lambda: os.dup(fd), self._id_mapping(container))
-                finally:
-                    os.close(fd)
                 return
         async with container.lock:
             self._check_at_rest(container)

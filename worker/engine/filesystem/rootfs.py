@@ -11,6 +11,7 @@ import contextlib
 import errno
 import os
 import stat
+from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 
 from common.errors import Invalid, Unavailable
@@ -24,24 +25,28 @@ from worker.runtime.overlayfs import overlay
 DIRECTORY = os.O_RDONLY | os.O_DIRECTORY
 
 
-def running(pid: int, container_id: str) -> int:
-    """Return the root of a running container, as its first process sees it.
+@contextlib.contextmanager
+def running(pid: int, container_id: str) -> Iterator[int]:
+    """Yield the root of a running container, as its first process sees it.
+
+    Its volumes stay in place within this context, even if the container ends.
 
     Raises ProcessLookupError if the container has no process `pid` any more.
     """
-    try:
-        process = os.open(f"/proc/{pid}", DIRECTORY | os.O_CLOEXEC)
-    except FileNotFoundError:
-        raise ProcessLookupError(errno.ESRCH, f"process {pid} is gone") from None
-    try:
-        # The descriptor refers to this process, even if a new process gets the same pid.
-        if container_id not in _read(process, "cgroup"):
-            raise ProcessLookupError(errno.ESRCH, f"process {pid} is another one")
-        return os.open("root", secure_join.DIRECTORY, dir_fd=process)
-    except FileNotFoundError:
-        raise ProcessLookupError(errno.ESRCH, f"process {pid} is gone") from None
-    finally:
-        os.close(process)
+    with contextlib.ExitStack() as opened:
+        try:
+            process = os.open(f"/proc/{pid}", DIRECTORY | os.O_CLOEXEC)
+            opened.callback(os.close, process)
+            # The descriptor refers to this process, even if a new process gets the same pid.
+            if container_id not in _read(process, "cgroup"):
+                raise ProcessLookupError(errno.ESRCH, f"process {pid} is another one")
+            # When nothing refers to a mount namespace, the kernel detaches all its mounts.
+            opened.callback(os.close, os.open("ns/mnt", os.O_RDONLY, dir_fd=process))
+            root = os.open("root", secure_join.DIRECTORY, dir_fd=process)
+            opened.callback(os.close, root)
+        except FileNotFoundError:
+            raise ProcessLookupError(errno.ESRCH, f"process {pid} is gone") from None
+        yield root
 
 
 def _read(directory: int, name: str) -> str:
