@@ -511,3 +511,12 @@ async def test_a_copy_reaches_the_volume_of_a_container_that_ends_meanwhile(engi
 
     await engine.files.write(ref, "/volume", upload())
     assert await content(engine, ref, "/volume/sub/f") == b"late"
+
+
+async def test_a_copy_breaks_off_if_the_container_is_removed_meanwhile(engine: Engine) -> None:
+    ref = await container(engine, "mkdir -p /d/sub; truncate -s 8M /d/big; touch /d/sub/f")
+    async with contextlib.aclosing(engine.files.read(ref, "/d")) as chunks:
+        await anext(chunks)
+        await engine.remove(ref, force=True)
+        with pytest.raises(Conflict, match="was removed meanwhile"):
+            await anext(chunks)

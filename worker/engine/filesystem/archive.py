@@ -101,6 +101,8 @@ class Files:
             chunks = await stack.enter_async_context(contextlib.aclosing(made))
             stack.enter_context(_log_errors(f"copy {path} from", container))
             async for chunk in chunks:
+                # Not only at the end: clients stop reading when they have the end of the tar.
+                _check_not_removed(container)
                 yield chunk
 
     async def write(
@@ -293,6 +295,11 @@ async def _archive(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
         yield bytes(2 * tarfile.BLOCKSIZE)
 
 
+def _check_not_removed(container: Container) -> None:
+    if container.removed or container.state == "removing":
+        raise Conflict(f"container {container.name} was removed meanwhile")
+
+
 @contextlib.contextmanager
 def _refuse_if_removed(container: Container) -> Iterator[None]:
     """Raise Conflict at the end of this context if the container was removed meanwhile.
@@ -305,8 +312,7 @@ def _refuse_if_removed(container: Container) -> Iterator[None]:
         yield
     except FileNotFoundError as error:
         missing = error
-    if container.removed or container.state == "removing":
-        raise Conflict(f"container {container.name} was removed meanwhile") from missing
+    _check_not_removed(container)
     if missing is not None:
         raise NotFound(f"files of container {container.name} are missing: {missing}") from missing
 
