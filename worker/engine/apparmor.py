@@ -6,6 +6,7 @@ for /usr/sbin/mysqld would stop a database container that keeps its files elsewh
 
 import logging
 import subprocess
+import threading
 from pathlib import Path
 
 from common import programs
@@ -64,6 +65,7 @@ class AppArmor:
         self._profiles = sys / "kernel/security/apparmor/profiles"
         # Until `load` has loaded the profile, containers run without it.
         self._default = UNCONFINED
+        self._restoring = threading.Lock()
         switch = sys / "module/apparmor/parameters/enabled"
         try:
             self.enabled = switch.read_text().startswith("Y") and self._profiles.exists()
@@ -80,14 +82,8 @@ class AppArmor:
         """
         if not self.enabled:
             return
-        command = ["apparmor_parser", "--replace", "--skip-cache"]
-        text = f"abi <{_ABI}>,\n{_TEXT}" if self._abi.exists() else _TEXT
-        try:
-            done = programs.run_text(command, _LOAD_S, text)
-            problem = done.stderr.strip() if done.returncode else ""
-        except (OSError, subprocess.TimeoutExpired) as error:
-            problem = str(error)
-        is_loaded = not problem or DEFAULT in self._loaded()
+        problem = self._run_parser()
+        is_loaded = not problem or DEFAULT in (self._loaded() or ())
         if not is_loaded:
             _log.warning(
                 "containers run without an AppArmor profile, because %s could not be loaded: %s; "
@@ -102,6 +98,28 @@ class AppArmor:
                 problem,
             )
         self._default = DEFAULT if is_loaded else UNCONFINED
+
+    def restore(self) -> None:
+        """Load the profile again if the kernel has lost it, as after `aa-remove-unknown`.
+
+        No process can start with a missing profile. This function blocks: call it in a thread.
+        """
+        if self._default != DEFAULT:
+            return
+        with self._restoring:
+            loaded = self._loaded()
+            if loaded is not None and DEFAULT not in loaded and (problem := self._run_parser()):
+                _log.warning("cannot load the AppArmor profile %s again: %s", DEFAULT, problem)
+
+    def _run_parser(self) -> str:
+        """Load the profile. Return the reason if this fails, otherwise ""."""
+        command = ["apparmor_parser", "--replace", "--skip-cache"]
+        text = f"abi <{_ABI}>,\n{_TEXT}" if self._abi.exists() else _TEXT
+        try:
+            done = programs.run_text(command, _LOAD_S, text)
+        except (OSError, subprocess.TimeoutExpired) as error:
+            return str(error)
+        return (done.stderr.strip() or f"exit code {done.returncode}") if done.returncode else ""
 
     def check(self, host: HostConfig) -> None:
         """Check the AppArmor profile that is set in `host`. Raises NotSupported, Invalid."""
@@ -121,13 +139,13 @@ class AppArmor:
                 "machine; load it with apparmor_parser -r FILE"
             )
 
-    def _loaded(self) -> set[str]:
-        """Return the names of the profiles in the kernel, or none if their list cannot be read."""
+    def _loaded(self) -> set[str] | None:
+        """Return the names of the profiles in the kernel, or None if their list cannot be read."""
         try:
             text = self._profiles.read_text(errors="replace")
             return {line.split(" (")[0] for line in text.splitlines()}
         except OSError:
-            return set()
+            return None
 
     def profile(self, host: HostConfig, privileged: bool = False) -> str:
         """Return the profile for a process of a container, or "" if the kernel has no AppArmor.

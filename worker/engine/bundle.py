@@ -107,6 +107,7 @@ class Bundles:
         donors: dict[str, oci_spec.Donor],
     ) -> dict[str, Any]:
         directory, sandbox = self._disk.directory(container.id), container.sandbox
+        self.apparmor.restore()
         around = oci_spec.Surroundings(
             directory=directory,
             lower=layers[container.image_id],

@@ -200,6 +200,8 @@ class Execs:
         own = msgspec.structs.replace(container.config, user=config.user or container.config.user)
         # Call `seccomp` in a thread, because it may write the filter to a file.
         seccomp = await read_in_thread(self._bundles.seccomp, container, config.privileged)
+        if self._bundles.apparmor.enabled:
+            await read_in_thread(self._bundles.apparmor.restore)
         answer = await self._shim.request(
             "exec",
             fds,

@@ -6,8 +6,10 @@ from pathlib import Path
 import pytest
 
 from common.errors import Invalid, NotSupported
-from common.model.container import HostConfig
+from common.model.container import ContainerCreate, HostConfig
+from tests.support.fake_shim import Kept, fake_engine
 from worker.engine.apparmor import AppArmor
+from worker.engine.exec import ExecConfig
 
 
 @pytest.fixture
@@ -89,3 +91,30 @@ def test_a_kernel_without_apparmor_accepts_only_unconfined(tmp_path: Path) -> No
     apparmor.check(with_profile("unconfined"))
     with pytest.raises(NotSupported, match="apparmor=mine: this machine's kernel has no AppArmor"):
         apparmor.check(with_profile("mine"))
+
+
+def test_a_parser_that_is_killed_has_loaded_no_profile(kernel: Path) -> None:
+    (kernel / "bin/apparmor_parser").write_text("#!/bin/sh\nkill -9 $$\n")
+    apparmor = AppArmor(kernel)
+    apparmor.load()
+    assert apparmor.profile(HostConfig()) == "unconfined"
+
+
+@pytest.mark.real_time
+@pytest.mark.parametrize("is_lost", [True, False])
+async def test_a_start_and_an_exec_load_the_profile_again_if_it_is_lost(
+    kernel: Path, monkeypatch: pytest.MonkeyPatch, is_lost: bool
+) -> None:
+    monkeypatch.setattr("worker.engine.bundle.AppArmor", lambda: AppArmor(kernel))
+    listed = "" if is_lost else "shoal-default (enforce)\n"
+    (kernel / "kernel/security/apparmor/profiles").write_text(listed)
+    engine, loaded = fake_engine(kernel, Kept(), monkeypatch), kernel / "loaded"
+    await engine.open()
+    container = engine.find(await engine.create(ContainerCreate(image="img")))
+    loaded.unlink()
+    await engine.start(container.id)
+    by_start = loaded.exists()
+    loaded.unlink(missing_ok=True)
+    await engine.execs.start(engine.execs.create(container, ExecConfig(cmd=("true",))), detach=True)
+    await engine.close()
+    assert (by_start, loaded.exists()) == (is_lost, is_lost)
