@@ -5,6 +5,7 @@ completely. So a file of a few kilobytes could fill the memory. The header parse
 takes quadratic time for long headers, and blocks other threads meanwhile.
 """
 
+import itertools
 import tarfile
 from collections.abc import Callable, Iterable, Iterator
 from typing import IO, Any, Protocol
@@ -17,6 +18,7 @@ _HEADERS_MAX = 1024 * 1024  # largest total size of the headers of one member, i
 _DIGITS_MAX = 8  # maximum bytes of a pax record's length field, with the space after it
 _NEWLINE = 0x0A
 _ZSTD_WINDOW = 128 * 1024 * 1024  # maximum memory for the window of a zstd frame
+_ZSTD_END = b"end of the zstd file" * 8  # repeated, so that its frame does not contain it as it is
 _XZ_MEMORY = 128 * 1024 * 1024
 _MAGIC = {
     b"\x1f\x8b": "gzip",
@@ -271,16 +273,27 @@ def _unzstd(source: _Rejoined) -> Iterator[bytes]:
     import zstandard  # imported on first use, because it takes 2 MB of memory
 
     engine = zstandard.ZstdDecompressor(max_window_size=_ZSTD_WINDOW)
+    # zstandard does not report an incomplete frame. So one more frame is appended, whose content
+    # comes out only if the frames before it are complete.
+    frames = itertools.chain(
+        iter(lambda: source.read(_CHUNK), b""), [zstandard.compress(_ZSTD_END)]
+    )
+    tail, size = b"", len(_ZSTD_END)
     with engine.stream_reader(
-        source,  # type: ignore[arg-type]
+        ChunkReader(frames),  # type: ignore[arg-type]
         read_across_frames=True,
         closefd=False,
     ) as reader:
         try:
             while chunk := reader.read(_CHUNK):
-                yield chunk
+                data = tail + chunk
+                tail = data[-size:]
+                if len(data) > size:
+                    yield data[:-size]
         except zstandard.ZstdError as error:
             raise Invalid(f"the archive is damaged: {error}") from error
+    if tail != _ZSTD_END:
+        raise Invalid("the archive is damaged: its zstd data end too early")
 
 
 class _Decompressor(Protocol):

@@ -153,6 +153,16 @@ def test_global_headers_of_tar_archives_are_ignored() -> None:
         assert tar.pax_headers == {}
 
 
+@pytest.mark.parametrize("checksum", [False, True])
+@pytest.mark.parametrize("content", [b"", bytes(range(256)), b"abc" * 100_000], ids=len)
+def test_an_incomplete_zstd_file_is_refused(content: bytes, checksum: bool) -> None:
+    packed = zstandard.ZstdCompressor(write_checksum=checksum).compress(content)
+    assert b"".join(decompressed(io.BytesIO(packed * 2))) == content * 2
+    for size in range(4, len(packed)):
+        with pytest.raises(Invalid, match="damaged"):
+            list(decompressed(io.BytesIO(packed[:size])))
+
+
 def test_a_zstd_file_can_begin_with_a_frame_without_content() -> None:
     """Programs that create layers for lazy pulls write such frames (RFC 8878, section 3.1.2)."""
     skipped = b"\x5e\x2a\x4d\x18" + (5).to_bytes(4, "little") + b"hello"
@@ -172,8 +182,7 @@ def test_compressed_files_are_decompressed_in_small_pieces(
     assert max(pieces) <= 256 * 1024
     (tmp_path / "packed").write_bytes(packed)
     assert expand(tmp_path / "packed", tmp_path / "plain").read_bytes() == zeros
-    # the package zstandard does not report an incomplete file
-    if packed != zeros and not packed.startswith(b"\x28\xb5"):
+    if packed != zeros:
         with pytest.raises(Invalid, match="damaged"):
             list(decompressed(io.BytesIO(packed[:-10])))
 
