@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import errno
 import logging
+import os
 import socket
 import ssl
 from collections.abc import Callable
@@ -21,6 +22,7 @@ from worker.logdrivers.driver import TLS, Endpoint
 _CONNECT_S = 10.0
 _SEND_S = 60.0  # maximum time in seconds for sending, including the server's answer
 _CLOSE_S = 1.0
+_REFUSAL_S = 0.3  # how long a refusal may take to arrive
 _KEEP_ALIVE_S = 15
 _FIRST_WAIT_S, _LONGEST_WAIT_S = 0.5, 30.0
 _log = logging.getLogger(__name__)
@@ -46,7 +48,6 @@ class Connection:
         self._name = name
         self._backoff = Backoff(_FIRST_WAIT_S, _LONGEST_WAIT_S)
         self._is_away = False  # True from a failed delivery until the server is known to be back
-        self._successes = 0  # number of successful deliveries while `_is_away` is set
         self._socket: socket.socket | None = None
         self._stream: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
 
@@ -81,18 +82,13 @@ class Connection:
                 describe(error),
             )
         self._is_away = True
-        self._successes = 0
         await asyncio.sleep(self._backoff.next_s())
 
     def _sent(self) -> None:
         if self._is_away:
-            # The kernel reports a refused UDP datagram only when the next one is sent. So two
-            # datagrams must succeed.
-            self._successes += 1
-            if self._successes > self._endpoint.datagrams:
-                _log.info("log of %s: %s is back", self._name, self._endpoint)
-                self._is_away = False
-                self._backoff.reset()
+            _log.info("log of %s: %s is back", self._name, self._endpoint)
+            self._is_away = False
+            self._backoff.reset()
 
     async def close(self) -> None:
         """Close the connection. Data that the server does not accept within a second is lost."""
@@ -108,7 +104,7 @@ class Connection:
                     async with asyncio.timeout(_CLOSE_S):
                         await writer.wait_closed()
             finally:
-                writer.transport.abort()
+                transports.abort(writer.transport)
 
     async def _send(self, packets: list[bytes]) -> None:
         if self._endpoint.datagrams:
@@ -118,14 +114,20 @@ class Connection:
             for packet in packets:
                 async with asyncio.timeout(_SEND_S):
                     await asyncio.get_running_loop().sock_sendall(self._socket, packet)
+            if self._is_away and self._endpoint.host:
+                await _check_not_refused(self._socket)
             return
+        may_refuse = self._is_away or self._endpoint.tls is not None
         if self._stream is not None and self._stream[0].at_eof():
             await self.close()  # the server has closed the connection, so new data would be lost
+            may_refuse = True
         if self._stream is None:
             async with asyncio.timeout(_CONNECT_S):
                 self._stream = await _stream(self._endpoint)
             # TLS pauses when the buffer reaches the limit, which an empty one does if that is 0.
             self._stream[1].transport.set_write_buffer_limits(1 if self._endpoint.tls else 0)
+            if may_refuse and self._answer is None:
+                await _check_stays_open(self._stream[0])
         reader, writer = self._stream
         if reason := reader.exception():  # such as a refused certificate
             raise reason
@@ -134,6 +136,24 @@ class Connection:
             await writer.drain()
             if self._answer is not None:
                 await _hear(reader, b"".join(map(self._answer, packets)))
+
+
+async def _check_not_refused(sender: socket.socket) -> None:
+    """Raise OSError if the last datagram is refused. Sending the first one never fails."""
+    await asyncio.sleep(_REFUSAL_S)
+    if number := sender.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+        raise OSError(number, os.strerror(number))
+
+
+async def _check_stays_open(reader: asyncio.StreamReader) -> None:
+    """Raise OSError if the server closes a new connection at once.
+
+    A proxy does that while its server is down. TLS 1.3 refuses a client's certificate in this way.
+    """
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(_REFUSAL_S):
+            if not await reader.read(1):
+                raise ConnectionResetError("the server closed the connection at once")
 
 
 async def _hear(reader: asyncio.StreamReader, wanted: bytes) -> None:

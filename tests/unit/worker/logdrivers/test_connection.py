@@ -82,3 +82,51 @@ async def test_an_idle_connection_is_probed(tmp_path: Path, tls: bool) -> None:
         (await clients.get())[1].close()
         assert is_on
         assert idle_s <= 60
+
+
+async def outcomes(endpoint: Endpoint, count: int) -> list[bool]:
+    """Send lines, and return whether each of the first attempts is reported as a success."""
+    reports = asyncio.Queue[OSError | None]()
+    connection = Connection(endpoint, None, "web", reports.put_nowait)
+
+    async def send() -> None:
+        while True:
+            await connection.deliver([b"a"])
+            if connection._stream is not None:  # the next line comes after the refusal
+                with contextlib.suppress(OSError):
+                    await connection._stream[0].read()
+
+    try:
+        async with asyncio.timeout(20), asyncio.TaskGroup() as group:
+            sending = group.create_task(send())
+            found = [await reports.get() is None for _ in range(count)]
+            sending.cancel()
+        return found
+    finally:
+        await connection.close()
+
+
+@pytest.mark.parametrize("tls", [False, True])
+async def test_lines_wait_while_the_server_closes_each_connection(
+    tmp_path: Path, tls: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A proxy without its server does that, and a server that wants a client's certificate."""
+    monkeypatch.setattr("worker.logdrivers.connection._REFUSAL_S", 20)
+    files = Authority().issue(tmp_path / "server", "x")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(files / "cert.pem", files / "key.pem")
+    context.verify_mode = ssl.CERT_REQUIRED
+    server = await asyncio.start_server(
+        lambda _, writer: writer.close(), "127.0.0.1", 0, ssl=context if tls else None
+    )
+    with contextlib.closing(server):
+        trust = TLS(str(files / "ca.pem")) if tls else None
+        found = await outcomes(Endpoint("tcp", *server.sockets[0].getsockname(), tls=trust), 3)
+    assert not any(found if tls else found[1:])
+
+
+async def test_lines_wait_while_datagrams_are_refused() -> None:
+    with socket.socket(type=socket.SOCK_DGRAM) as port:
+        port.bind(("127.0.0.1", 0))
+        port.connect(port.getsockname())  # so the kernel refuses all other senders
+        assert await outcomes(Endpoint("udp", *port.getsockname()), 3) == [True, False, False]
