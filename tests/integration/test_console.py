@@ -156,6 +156,12 @@ def update(machine, spec):
     machine.api.post(f"{path}/update", spec, version=machine.api.get(path)["Version"]["Index"])
 
 
+def update_node(machine, name, **fields):
+    node = machine.api.get(f"/nodes/{name}")
+    spec = node["Spec"] | fields
+    machine.api.post(f"/nodes/{node['ID']}/update", spec, version=node["Version"]["Index"])
+
+
 def fact(page, name):
     """Return the value beside `name` in a list of facts."""
     return page.locator(f"dt:text-is('{name}') + dd")
@@ -527,12 +533,27 @@ def test_a_label_stays_that_was_added_while_the_dialog_was_open(page, machine):
     go(page, "nodes/m1")
     page.get_by_role("button", name="Label").click()
     page.get_by_label("Labels, one per line").fill("zone=a")
-    node = machine.api.get("/nodes/m1")
-    spec = node["Spec"] | {"Labels": {"db": "yes"}}
-    machine.api.post(f"/nodes/{node['ID']}/update", spec, version=node["Version"]["Index"])
+    page.get_by_role("button", name="Continue").click()
+    expect(page.get_by_role("dialog").get_by_role("button", name="Label")).to_be_enabled()
+    update_node(machine, "m1", Labels={"db": "yes"})
     page.get_by_role("dialog").get_by_role("button", name="Label").click()
     expect(page.get_by_role("dialog")).to_have_count(0)
     assert machine.api.get("/nodes/m1")["Spec"]["Labels"] == {"db": "yes", "zone": "a"}
+
+
+def test_removing_a_label_shows_which_tasks_would_stop(page, machine):
+    update_node(machine, "m1", Labels={"db": "yes"})
+    spec = service("tied")
+    spec["TaskTemplate"]["Placement"] = {"Constraints": ["node.labels.db==yes"]}
+    machine.api.post("/services/create", spec)
+    go(page, "nodes/m1")
+    expect(page.get_by_role("row", name="tied.1 running")).to_be_visible()
+    page.get_by_role("button", name="Label").click()
+    page.get_by_label("Labels, one per line").fill("")
+    page.get_by_role("dialog").locator("button.main").click()
+    expect(page.get_by_role("dialog")).to_contain_text("tied.1")
+    assert machine.api.get("/nodes/m1")["Spec"]["Labels"] == {"db": "yes"}
+    machine.api.delete("/services/tied")
 
 
 def test_the_user_chooses_among_nodes_with_one_name(page, machine, cluster):

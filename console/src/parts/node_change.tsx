@@ -5,7 +5,7 @@ import { useState } from "preact/hooks";
 import { get, post, remove } from "../daemon/api";
 import type { NodeRow, NodeVolume, Plan, VolumeHome } from "../daemon/types";
 import { ErrorText } from "./basics";
-import { ChangeDialog } from "./change";
+import { ChangeDialog, Dialog } from "./change";
 import { sizeOf, usersOf } from "./format";
 import { useLoaded } from "./load";
 
@@ -85,6 +85,7 @@ export function NodeChange(props: { node: NodeRow; kind: NodeAction; onClose(): 
       .map(([name, value]) => `${name}=${value}`)
       .join("\n"),
   );
+  const [isTyping, setTyping] = useState(kind === "label");
   async function send<T>(dryRun?: boolean): Promise<T> {
     if (kind === "remove") return remove<T>(`/nodes/${node.ID}`); // refused if it is up again
     const { Spec: spec, Version: version } = await get<NodeObject>(`/nodes/${node.ID}`);
@@ -95,19 +96,10 @@ export function NodeChange(props: { node: NodeRow; kind: NodeAction; onClose(): 
     else changed.Availability = kind;
     return post<T>(`/nodes/${node.ID}/update`, changed, { version: version.Index, dryRun });
   }
-  return (
-    <ChangeDialog
-      title={title(node.Name)}
-      action={action}
-      isDangerous={kind === "remove"}
-      plan={kind === "label" || kind === "remove" ? undefined : () => send<Plan>(true)}
-      apply={() => send()}
-      onClose={onClose}
-    >
-      <p>{about}</p>
-      {kind === "drain" && node.State === "ready" && <StayingVolumes node={node} />}
-      {kind === "remove" && <LostVolumes node={node} />}
-      {kind === "label" && (
+  if (isTyping) {
+    return (
+      <Dialog title={title(node.Name)} onClose={onClose}>
+        <p>{about}</p>
         <label>
           Labels, one per line: NAME=VALUE
           <textarea
@@ -117,7 +109,29 @@ export function NodeChange(props: { node: NodeRow; kind: NodeAction; onClose(): 
             onInput={(event) => setLabels(event.currentTarget.value)}
           />
         </label>
-      )}
+        <div class="buttons">
+          <button type="button" onClick={onClose}>
+            Cancel
+          </button>
+          <button type="button" class="main" onClick={() => setTyping(false)}>
+            Continue
+          </button>
+        </div>
+      </Dialog>
+    );
+  }
+  return (
+    <ChangeDialog
+      title={title(node.Name)}
+      action={action}
+      isDangerous={kind === "remove"}
+      plan={kind === "remove" ? undefined : () => send<Plan>(true)}
+      apply={() => send()}
+      onClose={onClose}
+    >
+      <p>{about}</p>
+      {kind === "drain" && node.State === "ready" && <StayingVolumes node={node} />}
+      {kind === "remove" && <LostVolumes node={node} />}
     </ChangeDialog>
   );
 }
