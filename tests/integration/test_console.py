@@ -556,6 +556,16 @@ def test_removing_a_label_shows_which_tasks_would_stop(page, machine):
     machine.api.delete("/services/tied")
 
 
+def test_the_rollback_of_a_stack_shows_the_warnings_of_its_plan(page):
+    history = {"Enabled": True, "RollbackTo": 1}
+    plan = {"Plan": {"Steps": []}, "Warnings": ["shop_db starts without its data"]}
+    page.route("**/stacks/shop/deployments", lambda route: route.fulfill(json=history))
+    page.route("**/stacks/shop/rollback*", lambda route: route.fulfill(json=plan))
+    go(page, "stacks/shop")
+    page.get_by_role("button", name="Roll back", exact=True).click()
+    expect(page.get_by_role("dialog")).to_contain_text("Warning: shop_db starts without its data")
+
+
 def test_the_user_chooses_among_nodes_with_one_name(page, machine, cluster):
     second, old = cluster.machines[1], machine.api.get("/nodes/m2")["ID"]
     second.api.post("/swarm/leave")

@@ -36,9 +36,9 @@ function LoadedRollback({ stack, to, history, onClose }: Props & { history: Hist
   const [parts, setParts] = useState<StackPart[]>([]);
   const target = history.Deployments.find((one) => one.Number === request.To);
   async function plan(): Promise<Plan> {
-    const answer = await rollBack<{ Parts?: StackPart[]; Plan: Plan }>(stack, request, true);
+    const answer = await rollBack<{ Parts?: StackPart[]; Plan: Plan; Warnings?: string[] }>(stack, request, true);
     setParts(answer.Parts ?? []);
-    return answer.Plan;
+    return { ...answer.Plan, Warnings: answer.Warnings ?? [] };
   }
   return (
     <ChangeDialog
