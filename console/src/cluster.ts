@@ -12,6 +12,8 @@ export interface Cluster {
   lost: string;
   /** Why the daemon refuses all requests, such as a revoked certificate; "": it does not. */
   refused: string;
+  /** What the daemon has said about a change, until the user has read it. */
+  warnings: readonly string[];
   caller?: Caller;
   services: ReadonlyMap<string, ServiceRow>;
   nodes: ReadonlyMap<string, NodeRow>;
@@ -26,6 +28,7 @@ let cluster: Cluster = {
   isLoaded: false,
   lost: "",
   refused: "",
+  warnings: [],
   services: new Map(),
   nodes: new Map(),
   problems: [],
@@ -37,6 +40,9 @@ function set(change: Partial<Cluster>): void {
   cluster = { ...cluster, ...change };
   for (const listener of listeners) listener();
 }
+
+/** Show `warnings` above any view. The dialog that removes an object disappears with it. */
+export const showWarnings = (warnings: readonly string[]): void => set({ warnings });
 
 /** Return the state of the cluster after `changes`. */
 export function applyChanges(before: Cluster, changes: Changes): Cluster {

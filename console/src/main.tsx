@@ -4,10 +4,11 @@ import { Component, render } from "preact";
 import type { ComponentChildren, ComponentType, JSX } from "preact";
 import { useEffect, useLayoutEffect, useState } from "preact/hooks";
 import "./style.css";
-import { followCluster, useCluster } from "./cluster";
+import { followCluster, showWarnings, useCluster } from "./cluster";
 import { currentToken, signIn } from "./daemon/session";
 import type { Role } from "./daemon/types";
 import { Empty, ErrorText } from "./parts/basics";
+import { Dialog } from "./parts/change";
 import { sortingRules } from "./parts/format";
 import { messageOf } from "./parts/load";
 import { Jump } from "./parts/jump";
@@ -76,7 +77,7 @@ class Guarded extends Component<{ children: ComponentChildren }, { error: string
 
 function Page(): JSX.Element {
   const [name = "overview", object, rest] = usePlace();
-  const { lost, refused, caller, isLoaded, problems, connection } = useCluster();
+  const { lost, refused, warnings, caller, isLoaded, problems, connection } = useCluster();
   const rights = rightsOf(caller);
   const isOpen = ({ role }: View): boolean => role === undefined || rights.may(role);
   const [isJumping, setJumping] = useState(false);
@@ -149,6 +150,18 @@ function Page(): JSX.Element {
         )}
       </main>
       {isJumping && <Jump onClose={() => setJumping(false)} />}
+      {warnings.length > 0 && (
+        <Dialog title="Warning" onClose={() => showWarnings([])}>
+          {warnings.map((text) => (
+            <p key={text}>{text}</p>
+          ))}
+          <div class="buttons">
+            <button type="button" onClick={() => showWarnings([])}>
+              Close
+            </button>
+          </div>
+        </Dialog>
+      )}
     </>
   );
 }

@@ -575,9 +575,15 @@ def test_the_user_chooses_among_nodes_with_one_name(page, machine, cluster):
     go(page, "nodes/m2")
     expect(page.get_by_role("heading", level=1)).to_have_text("2 nodes are named m2")
     page.get_by_role("link", name=old).click()
+
+    def warn(route):
+        route.fulfill(response=route.fetch(), json={"Warnings": ["run: shoal swarm ca --rotate"]})
+
+    page.route(f"**/api/nodes/{old}", warn)
     page.get_by_role("button", name="Remove", exact=True).click()
     page.get_by_role("dialog").get_by_role("button", name="Remove").click()
     expect(page.get_by_text(f"There is no node {old}")).to_be_visible()
+    expect(page.get_by_role("dialog")).to_contain_text("shoal swarm ca --rotate")
     assert machine.api.get("/nodes/m2")["Status"]["State"] == "ready"
 
 

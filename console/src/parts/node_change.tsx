@@ -2,6 +2,7 @@
 
 import type { JSX } from "preact";
 import { useState } from "preact/hooks";
+import { showWarnings } from "../cluster";
 import { get, post, remove } from "../daemon/api";
 import type { NodeRow, NodeVolume, Plan, VolumeHome } from "../daemon/types";
 import { ErrorText } from "./basics";
@@ -76,6 +77,11 @@ const edited = (now: Labels, shown: Labels, typed: Labels): Labels =>
     ...Object.entries(typed).filter(([name]) => shown[name] !== typed[name]),
   ]);
 
+async function removeNode(node: NodeRow): Promise<void> {
+  const answer = await remove<{ Warnings?: string[] } | undefined>(`/nodes/${node.ID}`); // refused if it is up again
+  showWarnings(answer?.Warnings ?? []);
+}
+
 export function NodeChange(props: { node: NodeRow; kind: NodeAction; onClose(): void }): JSX.Element {
   const { node, kind, onClose } = props;
   const { title, action, about } = CHANGES[kind];
@@ -87,7 +93,6 @@ export function NodeChange(props: { node: NodeRow; kind: NodeAction; onClose(): 
   );
   const [isTyping, setTyping] = useState(kind === "label");
   async function send<T>(dryRun?: boolean): Promise<T> {
-    if (kind === "remove") return remove<T>(`/nodes/${node.ID}`); // refused if it is up again
     const { Spec: spec, Version: version } = await get<NodeObject>(`/nodes/${node.ID}`);
     const changed = { ...spec };
     if (kind === "label") changed.Labels = edited(spec.Labels ?? {}, shown, parseLabels(labels));
@@ -126,7 +131,7 @@ export function NodeChange(props: { node: NodeRow; kind: NodeAction; onClose(): 
       action={action}
       isDangerous={kind === "remove"}
       plan={kind === "remove" ? undefined : () => send<Plan>(true)}
-      apply={() => send()}
+      apply={() => (kind === "remove" ? removeNode(node) : send())}
       onClose={onClose}
     >
       <p>{about}</p>
