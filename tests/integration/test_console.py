@@ -566,6 +566,17 @@ def test_the_rollback_of_a_stack_shows_the_warnings_of_its_plan(page):
     expect(page.get_by_role("dialog")).to_contain_text("Warning: shop_db starts without its data")
 
 
+def test_a_new_image_brings_its_platforms(page):
+    platforms = [{"architecture": "s390x", "os": "linux"}]
+    found = {"Descriptor": {"digest": f"sha256:{'a' * 64}"}, "Platforms": platforms}
+    page.route("**/api/distribution/**", lambda route: route.fulfill(json=found))
+    go(page, "services/far")
+    page.get_by_role("button", name="Change image").click()
+    page.get_by_role("button", name="Continue").click()
+    expect(page.get_by_role("dialog")).to_contain_text("Architecture=s390x, OS=linux")
+    expect(page.get_by_role("dialog")).not_to_contain_text("Placement Constraints")
+
+
 def test_the_user_chooses_among_nodes_with_one_name(page, machine, cluster):
     second, old = cluster.machines[1], machine.api.get("/nodes/m2")["ID"]
     second.api.post("/swarm/leave")

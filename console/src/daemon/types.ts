@@ -135,6 +135,7 @@ interface Resources {
 export interface TaskSpec {
   ContainerSpec?: { Image?: string; TTY?: boolean; Healthcheck?: { Test?: string[]; Interval?: number } };
   Resources?: { Limits?: Resources; Reservations?: Resources };
+  Placement?: { Platforms?: { Architecture?: string; OS?: string }[] };
   ForceUpdate?: number;
   Networks?: { Target: string }[];
 }

@@ -27,15 +27,27 @@ function withTasks(spec: ServiceSpec, change: { image?: string; restart?: boolea
   };
 }
 
-/** Return `image` with the present digest of its tag, so that all nodes run the same image. */
-async function pinned(image: string, warn: (text: string) => void): Promise<string> {
-  if (image.includes("@")) return image;
+interface Distribution {
+  Descriptor: { digest: string };
+  Platforms?: { architecture?: string; os?: string }[] | null;
+}
+
+/** Return `spec` with `image`, its present digest and its platforms, as `shoal service update` does. */
+async function withImage(spec: ServiceSpec, image: string, warn: (text: string) => void): Promise<ServiceSpec> {
+  const isPinned = image.includes("@");
   try {
-    const found = await get<{ Descriptor: { digest: string } }>(`/distribution/${image}/json`);
-    return `${image}@${found.Descriptor.digest}`;
+    const found = await get<Distribution>(`/distribution/${image}/json`);
+    const changed = withTasks(spec, { image: isPinned ? image : `${image}@${found.Descriptor.digest}` });
+    // Images and nodes have different names for 32-bit ARM.
+    const Platforms = (found.Platforms ?? []).map(({ architecture = "", os = "" }) => ({
+      ...(architecture !== "arm" && { Architecture: architecture }),
+      OS: os,
+    }));
+    if (Platforms.length > 0) changed.TaskTemplate.Placement = { ...spec.TaskTemplate.Placement, Platforms };
+    return changed;
   } catch (error) {
-    warn(`${image} was not looked up: ${messageOf(error)}. Nodes may run different images under that name.`);
-    return image;
+    warn(`${image} was not looked up: ${messageOf(error)}.${isPinned ? "" : " Nodes may run different images under that name."}`);
+    return withTasks(spec, { image });
   }
 }
 
@@ -104,7 +116,7 @@ function LoadedChange(props: { service: Service; history: Revision[]; kind: Serv
           setChosen(
             isScale
               ? { ...spec, Mode: { Replicated: { Replicas: Number(value) } } }
-              : withTasks(spec, { image: await pinned(value, setWarning) }),
+              : await withImage(spec, value, setWarning),
           )
         }
         onClose={onClose}
