@@ -388,7 +388,7 @@ def test_leaving_the_shell_page_ends_the_shell(page, machine):
     wait_until(lambda: not sleeps(), "the shell ends", 30)
 
 
-def test_a_running_job_has_a_shell(page, machine):
+def test_a_running_job_is_on_its_node_and_has_a_shell(page, machine):
     job = service("slow", Command=["sleep", "9999"], Healthcheck={"Test": ["NONE"]})
     id = machine.api.post("/services/create", job | {"Mode": {"ReplicatedJob": {}}})["ID"]
 
@@ -398,6 +398,9 @@ def test_a_running_job_has_a_shell(page, machine):
 
     try:
         wait_until(runs, "the job runs", 60)
+        expect(page.get_by_title("slow.1: running")).to_be_visible()
+        go(page, "nodes/m1")
+        expect(page.get_by_role("row", name="slow.1 running")).not_to_have_class("ended")
         go(page, "shell/slow")
         expect(page.locator(".xterm-rows")).to_contain_text("#", timeout=WAIT_MS)
     finally:

@@ -8,7 +8,7 @@ import { hrefOf } from "../route";
 import { colourOf, ErrorText, Meter, State } from "./basics";
 import { bytes, compare, counted, cpus } from "./format";
 import { useLoaded, useTicks, type Loaded } from "./load";
-import { stateOf, taskName } from "./tasks";
+import { isWanted, stateOf, taskName } from "./tasks";
 
 export const USAGE_MS = 15_000; // nodes measure this often
 const LOADED_MAX = 500; // with more tasks, the squares only show their number, which costs no request
@@ -23,7 +23,7 @@ export function NodeCards({ nodes, showReserved }: { nodes: NodeRow[]; showReser
   const usage = useNodeUsage();
   const count = nodes.reduce((sum, node) => sum + node.Tasks, 0);
   const isFew = nodes.length > 0 && nodes.length <= NODES_MAX && count <= LOADED_MAX;
-  const wanted = filters({ node: nodes.map((node) => node.ID), "desired-state": ["running", "ready"] });
+  const wanted = filters({ node: nodes.map((node) => node.ID), "desired-state": ["running", "ready", "complete"] });
   // The daemon sends a node again whenever one of its tasks has changed.
   const tasks = useLoaded(
     async () => (isFew ? get<Task[]>("/tasks", { filters: wanted }) : undefined),
@@ -44,7 +44,7 @@ export function NodeCards({ nodes, showReserved }: { nodes: NodeRow[]; showReser
             ) : (
               <>
                 <Load node={node} usage={usage.data?.[node.ID]} showReserved={showReserved === true} />
-                <Squares node={node} tasks={tasks.data?.filter((task) => task.NodeID === node.ID)} />
+                <Squares node={node} tasks={tasks.data?.filter((task) => task.NodeID === node.ID && isWanted(task))} />
               </>
             )}
           </article>

@@ -31,7 +31,9 @@ export const errorOf = (task: Task, cluster: Cluster): string =>
     ? `node ${nodeOf(task, cluster)} is down`
     : (task.Status.Err ?? (task.Status.State === "pending" ? (task.Status.Message ?? "") : ""));
 
-const isWanted = (task: Task): boolean => task.DesiredState === "running" || task.DesiredState === "ready";
+/** The tasks of a job have the desired state "complete", both while they run and afterwards. */
+export const isWanted = ({ DesiredState: desired, Status: { State: state } }: Task): boolean =>
+  desired === "complete" ? state === "pending" || ON_ITS_NODE.has(state) : desired === "running" || desired === "ready";
 
 export function Tasks(props: { loaded: Loaded<Task[]>; empty: string; showNodes?: boolean }): JSX.Element {
   const cluster = useCluster();

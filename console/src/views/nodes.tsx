@@ -13,7 +13,7 @@ import { JoinDialog } from "../parts/join";
 import { useLoaded } from "../parts/load";
 import { NodeCards, useNodeUsage } from "../parts/node_cards";
 import { CHANGES, NodeChange, type NodeAction } from "../parts/node_change";
-import { Tasks } from "../parts/tasks";
+import { isWanted, Tasks } from "../parts/tasks";
 import { stacksText, useRights } from "../rights";
 import { hrefOf } from "../route";
 import { ProblemCards } from "./problems";
@@ -151,8 +151,12 @@ function Namesakes({ name, nodes }: { name: string; nodes: NodeRow[] }): JSX.Ele
 /** The daemon sends `node` again whenever one of its tasks has changed. */
 function NodeTasks({ node }: { node: NodeRow }): JSX.Element {
   // The tasks of a node that is down are replaced at once, and only these show what it had.
-  const wanted: Record<string, string[]> = node.State === "down" ? {} : { "desired-state": ["running"] };
-  const loaded = useLoaded(() => get<Task[]>("/tasks", { filters: filters({ node: [node.ID], ...wanted }) }), [node]);
+  const isDown = node.State === "down";
+  const wanted: Record<string, string[]> = isDown ? {} : { "desired-state": ["running", "complete"] };
+  const loaded = useLoaded(async () => {
+    const tasks = await get<Task[]>("/tasks", { filters: filters({ node: [node.ID], ...wanted }) });
+    return isDown ? tasks : tasks.filter(isWanted);
+  }, [node]);
   const rights = useRights();
   const whose = rights.stacks === undefined ? "" : ` of ${stacksText(rights)}`;
   return <Tasks loaded={loaded} empty={`No tasks${whose} are running here.`} />;
