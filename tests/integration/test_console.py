@@ -633,3 +633,15 @@ def test_a_label_that_looks_like_a_command_makes_no_button(machine, page):
     expect(card.locator("code")).to_have_text(["shoal service update --depends-on '' sly"])
     expect(card.get_by_role("button")).to_have_text(["Copy"])
     machine.api.delete("/services/sly")
+
+
+def test_a_drained_manager_is_still_needed_for_the_quorum(page, machine):
+    update_node(machine, "m1", Availability="drain")
+    try:
+        go(page, "nodes/m1")
+        expect(page.get_by_role("status")).to_contain_text("Drained", timeout=120_000)
+        expect(page.get_by_role("status")).to_contain_text("the cluster loses its quorum")
+        update_node(machine, "m1", Availability="pause")
+        expect(page.get_by_role("button", name="Drain")).to_be_visible()
+    finally:
+        update_node(machine, "m1", Availability="active")

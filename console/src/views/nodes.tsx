@@ -61,7 +61,8 @@ export function Node({ name }: { name: string }): JSX.Element {
   const series = usage.data?.[node.ID];
   const isDown = node.State === "down";
   const offered: NodeAction[] = [
-    ...(node.Availability === "active" ? (["pause", "drain"] as const) : (["active"] as const)),
+    node.Availability === "active" ? "pause" : "active",
+    ...(node.Availability === "drain" ? [] : (["drain"] as const)),
     "label",
     node.Role === "manager" ? "demote" : isDown ? "remove" : "promote",
   ];
@@ -98,9 +99,11 @@ export function Node({ name }: { name: string }): JSX.Element {
       <ProblemCards problems={cluster.problems.filter((problem) => problem.ID === node.ID)} />
       {node.Availability === "drain" && !isDown && stacks === undefined && (
         <p role="status">
-          {node.Tasks === 0
-            ? "Drained. You can shut the machine down."
-            : `Draining: ${counted(node.Tasks, "task")} remaining.`}
+          {node.Tasks > 0
+            ? `Draining: ${counted(node.Tasks, "task")} remaining.`
+            : isNeededForQuorum(node, [...cluster.nodes.values()])
+              ? "Drained. Without this manager, the cluster loses its quorum."
+              : "Drained. You can shut the machine down."}
         </p>
       )}
       <NodeTasks node={node} />
@@ -125,6 +128,12 @@ export function Node({ name }: { name: string }): JSX.Element {
       )}
     </>
   );
+}
+
+function isNeededForQuorum(node: NodeRow, nodes: NodeRow[]): boolean {
+  const managers = nodes.filter((each) => each.Role === "manager");
+  const others = managers.filter((each) => each.ID !== node.ID && each.State === "ready");
+  return node.Role === "manager" && others.length <= managers.length / 2;
 }
 
 /** A machine that has joined again has the name of its former node, and buttons must not guess. */
