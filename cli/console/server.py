@@ -14,6 +14,7 @@ port can read it. Cookies are not used, because other sites could make the brows
 
 import hmac
 import json
+import re
 import secrets
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -25,7 +26,9 @@ from cli.console.channels import Channels, message_of
 from cli.console.stack_files import deploy, plan
 from cli.console.upstream import Upstream
 from cli.daemon.client import Client
+from cli.daemon.credentials import credentials
 from cli.daemon.errors import ApiError, CliError
+from common.asyncio_tasks import read_in_thread
 
 PAGE = Path(__file__).with_name("page")  # `make console` creates this directory
 BODY_MAX = 16 << 20  # maximum size of a request, in bytes
@@ -115,6 +118,9 @@ class ConsoleServer:
         path = request.rel_url.raw_path.removeprefix("/api")
         query = f"?{request.rel_url.raw_query_string}" if request.rel_url.raw_query_string else ""
         headers = {"Content-Type": "application/json"} if request.body_exists else {}
+        if lookup := re.fullmatch("/distribution/(.+)/json", path):
+            image = lookup[1]
+            headers |= await read_in_thread(lambda: credentials(image))
         async with self._upstream.session.request(
             request.method,
             path + query,

@@ -1,5 +1,6 @@
 """Tests which clients can use the console's server, and that it forwards the daemon's answers."""
 
+import base64
 import json
 
 import aiohttp
@@ -23,6 +24,8 @@ async def daemon(tmp_path):
 
     async def answer(request):
         asked.append((request.method, request.path_qs, await request.text()))
+        if login := request.headers.get("X-Registry-Auth"):
+            return web.Response(body=base64.urlsafe_b64decode(login))
         if request.path == "/missing":
             return web.json_response({"message": f"no {NAME}"}, status=404)
         if request.path == "/lines":
@@ -118,6 +121,15 @@ async def test_requests_are_forwarded_to_the_daemon_unchanged(console, daemon):
     status, text, headers = await console.ask("GET", "/api/missing")
     assert (status, json.loads(text)) == (404, {"message": f"no {NAME}"})
     assert headers["Content-Type"].startswith("application/json")
+
+
+async def test_an_image_is_looked_up_with_the_login_of_its_registry(console, tmp_path, monkeypatch):
+    monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
+    logins = {"localhost:5999": {"username": "ann", "password": "word"}}
+    (tmp_path / "config.json").write_text(json.dumps({"auths": logins}))
+    await console.sign_in()
+    assert "ann" in (await console.ask("GET", "/api/distribution/localhost:5999/a/web:1/json"))[1]
+    assert "ann" not in (await console.ask("GET", "/api/distribution/localhost:5998/web/json"))[1]
 
 
 async def test_the_page_can_load_nothing_from_other_servers(console):
