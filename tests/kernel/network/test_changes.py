@@ -16,6 +16,7 @@ from common.protocol.endpoint_table import (
     Peer,
     PublishedPort,
     ServiceEntry,
+    Subnet,
     digest,
 )
 from tests.kernel.network.conftest import MakeLab
@@ -591,3 +592,16 @@ async def test_the_daemon_starts_if_a_container_lacks_loopback_addresses(make_la
     sh("nsenter", f"--net={made.netns}", "ip", "address", "flush", "dev", "lo")
     await lab.restart(node)
     assert made.id in node.networks.sandboxes()
+
+
+async def test_an_overlay_grows_although_a_container_has_its_link_down(make_lab: MakeLab) -> None:
+    lab = await make_lab(1)
+    await lab.join()
+    await lab.put(NETWORK)
+    networks = lab.nodes[0].networks
+    down = await networks.open_sandbox(spec("down", "10.0.1.10"))
+    other = await networks.open_sandbox(spec("other", "10.0.1.11"))
+    sh("nsenter", f"--net={down.netns}", "ip", "link", "set", "eth0", "down")
+    more = Subnet(subnet="10.0.9.0/24", gateway="10.0.9.1")
+    await lab.put(msgspec.structs.replace(NETWORK, subnets=(*NETWORK.subnets, more)))
+    assert more.subnet in sh("nsenter", f"--net={other.netns}", "ip", "route")

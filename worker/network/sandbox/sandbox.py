@@ -4,6 +4,7 @@ The daemon creates the namespace before the container's processes start, and mou
 that it outlives the daemon.
 """
 
+import errno
 import os
 import socket
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -378,7 +379,8 @@ class Namespace:
     def route_subnets(self, endpoint: Endpoint) -> None:
         """Set the routes to the other IPv4 subnets of the endpoint's network."""
         with self.channel(ROUTE) as route:
-            route.send(_subnet_routes(endpoint, ipv6=False), GONE)
+            # The container may have deleted its link, or switched it off.
+            route.send(_subnet_routes(endpoint, ipv6=False), GONE | {errno.ENETDOWN})
 
     def disconnect(self, names: Sequence[str]) -> None:
         """Remove the network interfaces `names` of the sandbox, if they exist.
