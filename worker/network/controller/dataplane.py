@@ -236,6 +236,8 @@ class DataPlane:
         for record in self.records.values():
             self._reattach(record)
         self._networks.remove_unused()
+        for network_id in self._networks.overlays:
+            self.sandboxes.follow_subnets(network_id, self._table)
         kept_at = map(self._networks.path_of, self._networks.overlays.keys() | lost)
         self.taken = self.sandboxes.sweep([*kept_at, *self.tunnel.paths])
         if self.member is not None:

@@ -188,7 +188,7 @@ class SandboxManager:
                 self._attacher.balance(self.namespaces[container_id], legs)
                 record = replace(record, legs=tuple(legs))
                 self.isolator.introduce(self.namespaces[container_id], record)
-                self._keep(record)
+                self._keep_derived(record)
 
     def finish_changes(self, table: Table) -> None:
         """Complete the interrupted changes of all sandboxes. Errors are only logged."""
@@ -340,6 +340,17 @@ class SandboxManager:
         self._journal.put("sandboxes", record.spec.id, record, copy_later=copy_later)
         self.records[record.spec.id] = record
 
+    def _keep_derived(self, record: SandboxRecord) -> None:
+        """Keep a change that the next daemon can work out again from the endpoint table.
+
+        A full disk is no error: a node that cannot apply the table does not even stop its tasks.
+        """
+        self.records[record.spec.id] = record
+        try:
+            self._keep(record)
+        except OSError as error:
+            log.warning("cannot save the networks of container %s: %s", record.spec.id[:12], error)
+
     def _equip(self, namespace: Namespace, record: SandboxRecord, table: Table) -> None:
         for endpoint in record.legs:
             self._attacher.prepare(endpoint, table)
@@ -430,7 +441,7 @@ class SandboxManager:
             endpoints = tuple(made if one is endpoint else one for one in record.legs)
             ports = record.sandbox.host_ports + (self._claim6(record) if free else ())
             sandbox = replace(record.sandbox, host_ports=ports)
-            self._keep(replace(record, legs=endpoints, sandbox=sandbox))
+            self._keep_derived(replace(record, legs=endpoints, sandbox=sandbox))
             self.isolator.introduce(self.namespaces[record.spec.id], self.records[record.spec.id])
             if free and any(one.address6 and one.overlay_subnets for one in endpoints):
                 self._attacher.balance(self.namespaces[record.spec.id], endpoints)  # `udp_rules`

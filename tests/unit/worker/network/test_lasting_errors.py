@@ -6,18 +6,21 @@ from pathlib import Path
 from typing import cast
 
 import pytest
+from msgspec.structs import replace
 
 from common.errors import Unavailable
 from common.model.network import NetworkSpec
+from common.protocol.endpoint_table import IngressBackend, NetworkChange, OverlayNetwork, Subnet
 from tests.support.fake_kernel import FakeKernel
 from tests.unit.worker.network.test_refusals import join, running_node
 from tests.unit.worker.network.test_sandbox_changes import ONE, TWO
 from worker.network.controller.dataplane import DataPlane
 from worker.network.controller.vips import Vips
 from worker.network.endpoint_table import Table
-from worker.network.model import SandboxSpec
+from worker.network.model import Attachment, SandboxSpec
 from worker.network.netlink.connection import NetlinkError
 from worker.network.overlay.published_ports_vxlan import Mesh
+from worker.network.state_files import Journal
 
 
 def refuse(*args: object) -> None:
@@ -116,3 +119,33 @@ async def test_the_node_has_a_warning_while_its_repair_fails(
         assert "cannot configure the cluster's networks" in warning
         await node.audit()
         assert node.warnings == ()
+
+
+@pytest.mark.parametrize("news", ["subnet", "IPv6 address"])
+async def test_a_node_with_a_full_disk_still_follows_the_endpoint_table(
+    tmp_path: Path, kernel: FakeKernel, monkeypatch: pytest.MonkeyPatch, news: str
+) -> None:
+    def full(*args: object, **more: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    subnets = tuple(Subnet(subnet=f"10.0.{n}.0/24", gateway=f"10.0.{n}.1") for n in (1, 2))
+    app = OverlayNetwork(id="n", name="app", vni=5000, subnets=subnets[:1])
+    on_app = Attachment(
+        network_id="n", network_name="app", address="10.0.1.5/24", mac="02:42:0a:00:01:05"
+    )
+    async with running_node(kernel, tmp_path) as node:
+        await node.apply(NetworkChange(puts=(app,)))
+        made = await node.open_sandbox(SandboxSpec(id="c", attachments=(on_app,)))
+        backend = IngressBackend(
+            task_id="t", service_id="s", node_id="node", address=made.node_address, active=True
+        )
+        item = replace(app, subnets=subnets) if news == "subnet" else backend
+        with monkeypatch.context() as patch:
+            patch.setattr(Journal, "put", full)
+            await node.apply(NetworkChange(puts=(item,)))
+            assert await node.audit() == []
+        await node.close()
+        await node.open()
+        overlay, bridge = node._records()["c"].legs
+        assert overlay.routes if news == "subnet" else bridge.address6
+        assert await node.audit() == []
