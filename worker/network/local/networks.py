@@ -24,7 +24,7 @@ from common.protocol.endpoint_table import (
 from worker.network.dns.names import Scope
 from worker.network.endpoint_table import Table
 from worker.network.ipam import Address, Ipam
-from worker.network.local.spec import LocalNetwork, LocalSubnet
+from worker.network.local.spec import BRIDGE, LocalNetwork, LocalSubnet
 from worker.network.model import Interface, SandboxSpec
 from worker.network.sandbox.sandbox import Endpoint, SandboxRecord
 from worker.network.state_files import Journal
@@ -150,9 +150,12 @@ class LocalNetworks:
         return [(ipam, cidr) for ipam, cidr in zip(ipams, cidrs, strict=False) if ipam and cidr]
 
     def as_overlay(self, network_id: str) -> OverlayNetwork | None:
-        """Return a network of this node in the form of a cluster network; None if unknown."""
+        """Return a bridge network of this node in the form of a cluster network, or else None.
+
+        Macvlan and ipvlan share their subnets with machines that only other DNS servers know.
+        """
         network = self._networks.get(network_id)
-        if network is None:
+        if network is None or network.driver != BRIDGE:
             return None
         subnets = (Subnet(subnet=one.subnet, gateway=one.gateway) for one in network.subnets)
         return OverlayNetwork(id=network_id, name=network.name, vni=0, subnets=tuple(subnets))

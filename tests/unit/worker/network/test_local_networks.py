@@ -445,3 +445,16 @@ def test_a_link_leads_to_a_recreated_container(world: World) -> None:
         world.here.show(db, api_view.network_id("me", "bridge"))
         assert answer(world, web, "store") == [*db.sandbox.interfaces[0].addresses]
         world.here.hide(db.spec.id)
+
+
+@pytest.mark.parametrize("driver", ["macvlan", "ipvlan"])
+def test_reverse_lookups_of_other_machines_on_a_lan_are_forwarded(
+    world: World, driver: str
+) -> None:
+    config, options = {"subnet": "192.168.1.0/24"}, {"parent": "eth0"}
+    world.here.add(plan_network("lan", driver=driver, config=config, options=options))
+    box = world.open(world.attachment("lan", address="192.168.1.9"), world.attachment("blue"))
+    world.here.show(box, api_view.network_id("me", "bridge"))
+    assert answer(world, box, "9.1.168.192.in-addr.arpa", message.PTR)
+    assert answer(world, box, "50.1.168.192.in-addr.arpa", message.PTR) is None
+    assert answer(world, box, "50.1.20.172.in-addr.arpa", message.PTR) == []
