@@ -20,7 +20,7 @@ from worker.runtime import state_file, user_lookup
 from worker.runtime import syscalls as sc
 from worker.runtime.init import container_init, exec, mounts, process_setup
 from worker.runtime.init import launcher as launch
-from worker.runtime.oci_plan import PREFIX
+from worker.runtime.oci_plan import PREFIX, environment
 from worker.runtime.plan import Plan
 from worker.runtime.reactor import READ, Reactor
 from worker.runtime.shim import external_mounts
@@ -57,8 +57,9 @@ def configuration(
         "gid": account.gid,
         "additionalGids": list(account.groups),
     }
-    if not any(line.startswith("HOME=") for line in process.get("env") or ()):
-        process["env"] = [*(process.get("env") or ()), f"HOME={account.home}"]
+    variables = environment(process.get("env") or ())
+    variables["HOME"] = variables.get("HOME") or account.home
+    process["env"] = [f"{name}={value}" for name, value in variables.items()]
     held = process.get("capabilities") or {}
     process["capabilities"] = {
         kind: [name for name in names if name in available] for kind, names in held.items()

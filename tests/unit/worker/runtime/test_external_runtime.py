@@ -86,3 +86,11 @@ def test_the_domain_name_becomes_a_sysctl() -> None:
     theirs = external_runtime.configuration(config, Account(0, 0, (0,), "/"), [], (64, 128))
     assert theirs["linux"]["sysctl"] == {"kernel.domainname": "a.test", "kernel.msgmax": "9"}
     assert "domainname" not in theirs
+
+
+@pytest.mark.parametrize(("given", "wanted"), [("HOME=", "HOME=/root"), ("HOME=/a", "HOME=/a")])
+def test_an_empty_home_is_that_of_the_user(given: str, wanted: str) -> None:
+    config = bundle.convert(bundle.template(), "/b", "c", "")
+    config["process"]["env"] = [given, "A=b=c"]
+    theirs = external_runtime.configuration(config, Account(0, 0, (0,), "/root"), [], (64, 128))
+    assert theirs["process"]["env"] == [wanted, "A=b=c"]
