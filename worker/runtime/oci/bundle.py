@@ -113,7 +113,7 @@ def _mount(entry: dict[str, Any], bundle: str) -> dict[str, Any]:
     source, options = entry.get("source") or "", entry.get("options") or []
     if entry.get("type") == "shm-of":
         raise PlanError("mounts: the type shm-of is not for bundles")
-    if {"bind", "rbind"} & set(options) and not source.startswith("/"):
+    if {"bind", "rbind"} & {entry.get("type"), *options} and not source.startswith("/"):
         source = f"{bundle}/{source}"
     kind = "cgroup" if entry.get("type") == "cgroup2" else entry.get("type")
     return entry | {"source": source, "type": kind}

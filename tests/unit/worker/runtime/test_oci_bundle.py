@@ -38,3 +38,9 @@ def test_settings_of_the_containers_own_namespaces_are_accepted() -> None:
     sysctls = {"net.ipv4.ip_forward": "1", "kernel.shmmax": "1", "fs/mqueue/msg_max": "9"}
     assert convert("", sysctl=sysctls, domainname="d")["linux"]["sysctl"] == sysctls
     assert convert("uts", hostname="")["hostname"] == ""
+
+
+@pytest.mark.parametrize("kind", [{"type": "bind"}, {"options": ["rbind"]}])
+def test_the_source_of_a_bind_is_relative_to_the_bundle(kind: dict[str, Any]) -> None:
+    config = convert("", mounts=[{"destination": "/data", "source": "data"} | kind])
+    assert config["mounts"][0]["source"] == "/b/data"
