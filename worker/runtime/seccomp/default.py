@@ -10,6 +10,7 @@ import errno
 import hashlib
 import os
 import platform
+import re
 import tempfile
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -315,5 +316,5 @@ def _program(capabilities: frozenset[str], profile: str) -> bytes:
 
 
 def kernel_version() -> tuple[int, int]:
-    major, minor = os.uname().release.split(".")[:2]
-    return int(major), int("".join(filter(str.isdigit, minor)) or 0)
+    major, minor = re.findall(r"\d+", os.uname().release)[:2]
+    return int(major), int(minor)

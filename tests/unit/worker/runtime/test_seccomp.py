@@ -2,6 +2,7 @@
 
 import errno
 import json
+import os
 import struct
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -333,3 +334,11 @@ def test_calls_that_are_newer_than_a_profile_get_enosys() -> None:
     assert execute(program, calls["statx"]) == ALLOW
     program = compile_profile(defaultAction="SCMP_ACT_ALLOW", syscalls=rules)
     assert execute(program, calls["clone3"]) == ALLOW
+
+
+@pytest.mark.parametrize("release", ["6.9.0-1-amd64", "6.9-amd64", "6.9-rc3", "6.9+bpo-arm64"])
+def test_digits_of_a_suffix_are_no_part_of_the_kernel_version(
+    release: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "uname", lambda: os.uname_result(("Linux", "a", release, "", "")))
+    assert default.kernel_version() == (6, 9)
