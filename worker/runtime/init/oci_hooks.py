@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import signal
 import subprocess
 from collections.abc import Callable
 from typing import Any, NamedTuple, NoReturn
@@ -109,6 +110,8 @@ def _run_one(hook: dict[str, Any], kind: str, state: str) -> None:
             stderr=subprocess.PIPE,
             timeout=hook.get("timeout"),
             check=False,
+            # `shoal-runtime run` blocks all signals, and the hook would inherit that.
+            preexec_fn=lambda: signal.pthread_sigmask(signal.SIG_SETMASK, ()),
         )
     except subprocess.TimeoutExpired:
         text = f"{kind} hook {hook['path']} took longer than {hook['timeout']} s"

@@ -1,12 +1,14 @@
 """Tests how `shoal-runtime` creates and deletes containers, without running any."""
 
 import json
+import signal
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from worker.runtime.cgroups import V2
+from worker.runtime.init import oci_hooks
 from worker.runtime.oci import bundle
 from worker.runtime.oci.containers import Console, Containers, RuntimeState
 from worker.runtime.oci_plan import PlanError
@@ -73,3 +75,12 @@ def test_a_refused_cgroup_path_is_not_removed(tmp_path: Path) -> None:
     with pytest.raises(PlanError, match="cgroupsPath"):
         containers(tmp_path).create("c", str(tmp_path), Console())
     assert (tmp_path / "other").exists()
+
+
+def test_hooks_get_signals_that_the_runtime_has_blocked() -> None:
+    hook = {"path": "/bin/grep", "args": ["grep", "^SigBlk:.0*$", "/proc/self/status"]}
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+    try:
+        assert oci_hooks.run_leniently({"poststop": [hook]}, "poststop", {}) == []
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
