@@ -263,9 +263,9 @@ class Directory:
         return self._here.names if endpoints is None else self._cluster
 
     def named(self, network_id: str, name: str) -> list[NetworkItem]:
-        found = self._table(network_id).named(network_id, name)
-        linked = self._links.get((network_id, name), ())
-        return [*found, *(item for one in linked for item in self._here.endpoint(network_id, one))]
+        if linked := self._links.get((network_id, name)):
+            return [item for one in linked for item in self._here.endpoint(network_id, one)]
+        return self._table(network_id).named(network_id, name)
 
     def at(self, network_id: str, address: str) -> list[NetworkItem]:
         return self._table(network_id).at(network_id, address)

@@ -458,3 +458,13 @@ def test_reverse_lookups_of_other_machines_on_a_lan_are_forwarded(
     assert answer(world, box, "9.1.168.192.in-addr.arpa", message.PTR)
     assert answer(world, box, "50.1.168.192.in-addr.arpa", message.PTR) is None
     assert answer(world, box, "50.1.20.172.in-addr.arpa", message.PTR) == []
+
+
+def test_a_link_hides_another_container_with_its_name(world: World) -> None:
+    web = world.open(world.attachment("blue", links=("copy:db",)), name="web")
+    db, copy = (world.open(world.attachment("blue"), name=name) for name in ("db", "copy"))
+    for record in (db, copy):
+        world.here.show(record, api_view.network_id("me", "bridge"))
+    assert answer(world, web, "db") == [*copy.sandbox.interfaces[0].addresses]
+    world.here.hide(copy.spec.id)
+    assert answer(world, web, "db") is None
