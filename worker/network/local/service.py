@@ -111,7 +111,7 @@ class NodeNetworks:
         for overlay in self._table.networks():
             for one in overlay.subnets:
                 yield ip_network(one.subnet, strict=False), f"network {overlay.name}"
-        for text in around.networks:
+        for text in (*around.networks, *around.ipv4):  # a /32 address is in no network
             yield IPv4Network(text), "this machine"
         for peer in self._table.peers():  # only the default route may lead to them
             if peer.address:

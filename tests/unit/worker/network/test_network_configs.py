@@ -153,3 +153,11 @@ def test_a_configuration_with_a_wrong_subnet_is_refused(tmp_path: Path) -> None:
     wrong = replace(RANGES, ipam=IPAM(config=(IPAMConfig(subnet="172.30.1.1/24"),)))
     with pytest.raises(Invalid, match=r"it should be 172\.30\.1\.0/24"):
         Node(tmp_path).configure(wrong)
+
+
+def test_a_bridge_does_not_cover_an_address_without_a_network(tmp_path: Path) -> None:
+    """Some providers give a machine a /32, and a route to the rest of its private network."""
+    around = HostNetworks(routes=("10.0.0.0/16",), ipv4=("10.0.0.2",))
+    spec = NetworkSpec(name="net", ipam=IPAM(config=(IPAMConfig(subnet="10.0.0.0/24"),)))
+    with pytest.raises(Forbidden, match=r"10\.0\.0\.2/32 of this machine"):
+        Node(tmp_path).rules.plan(spec, "n1", NOW, NODES, around)
