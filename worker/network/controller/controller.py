@@ -99,6 +99,7 @@ class NetworkController:
             configs=self.configs,
             table=self._table,
             tell=tell,
+            dns_servers=lambda: self._settings.servers,
         )
         self._resolvers = Resolvers(
             table=self._table,

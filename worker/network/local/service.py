@@ -36,6 +36,7 @@ class NodeNetworks:
         configs: Configs,
         table: Table,
         tell: Tell,
+        dns_servers: Callable[[], Iterable[str]] = tuple,
     ) -> None:
         self._owner = owner
         self._created = created
@@ -43,6 +44,7 @@ class NodeNetworks:
         self._configs = configs
         self._table = table
         self._tell = tell
+        self._dns_servers = dns_servers
         self.bridge_id = api_view.network_id(owner, api_view.BRIDGE)
 
     # List of networks
@@ -87,6 +89,8 @@ class NodeNetworks:
         """
         spec, taken = self._configs.applied(spec), list(self._taken(around))
         pools = [*nodes.own, *map(IPv4Network, filter(None, [nodes.pool]))]
+        # Users may choose a subnet with a DNS server, because it can be one of their containers.
+        pools += [IPv4Network(server) for server in self._dns_servers() if ":" not in server]
         routes = [(IPv4Network(text), "a route of this machine") for text in around.routes]
         network = local_spec.plan(
             spec,

@@ -86,3 +86,13 @@ async def test_leaving_the_cluster_removes_its_networks_from_the_node(
         assert bridges(kernel, networks) == ["br-own"]
         await networks.leave()
         assert (networks.local.all(), bridges(kernel, networks)) == ([], [])
+
+
+async def test_a_chosen_subnet_does_not_cover_a_dns_server(
+    tmp_path: Path, kernel: FakeKernel
+) -> None:
+    async with running_node(kernel, tmp_path) as networks:
+        path = networks._settings._path = tmp_path / "resolv.conf"
+        path.write_text("nameserver fe80::1%eth0\nnameserver 172.17.0.53\n")
+        await networks.create(NetworkSpec(name="lan"), "a" * 64)
+        assert networks.local.get("a" * 64).subnets[0].subnet == "172.18.0.0/16"
