@@ -125,3 +125,18 @@ async def test_imported_and_loaded_images_need_no_proof(node: Node) -> None:
     node.is_down = True
     await node.task("shop", name="made:1")
     await node.task("shop")
+
+
+@pytest.mark.parametrize("has_names", [True, False])
+async def test_a_private_image_stays_private_without_the_index(
+    node: Node, tmp_path: Path, has_names: bool
+) -> None:
+    await node.task("rival", LOGIN)
+    for path in (tmp_path / "images").glob("index.json*"):
+        path.write_bytes(b"x" + path.read_bytes() if has_names else b"")
+    await node.restart()
+    await node.task("rival", LOGIN)
+    with pytest.raises(Forbidden, match="has not proved"):
+        await node.task("shop")
+    node.password = None
+    await node.task("shop")

@@ -55,7 +55,10 @@ def rebuilt(content: Content, texts: Sequence[bytes]) -> Index:
         if len(layers) == len(config.rootfs.diff_ids):
             came = tuple(one for one, manifest in found.items() if manifest.config.digest == image)
             size = sum(content.layer_size(layer.diff_id) for layer in layers)
-            images[image] = Record(id=image, layers=tuple(layers), manifests=came, size=size)
+            # An image with a manifest may have come with a login, so its registry is asked again.
+            images[image] = Record(
+                id=image, layers=(*layers,), manifests=came, size=size, users=() if came else None
+            )
     names = {name: image for text in texts for name, image in _names(text) if image in images}
     return Index(
         images=images,
