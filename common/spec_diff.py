@@ -1,12 +1,13 @@
 """Describes the differences between two specs as readable texts."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from common.printable import printable
 
 SHOWN_MAX = 60  # maximum length of a value in characters
+_ORDER = "order of variables"
 _DIGEST = re.compile(r"(@sha256:[0-9a-f]{12})[0-9a-f]{52}\Z")
 
 
@@ -36,11 +37,19 @@ def described(old: Any, new: Any) -> Iterator[str]:
             variables = dict.fromkeys(
                 line.partition("=")[0] for line in sorted({*(before or ())} ^ {*(after or ())})
             )
-            yield f"Env: {', '.join(variables) or 'order of variables'}"
+            yield f"Env: {', '.join(variables) or _ORDER}"
         elif name != "Data" and _may_show(before) and _may_show(after):
             yield f"{name}: {_shown(before)} → {_shown(after)}"
         else:
             yield name
+
+
+def variables_in(texts: Iterable[str]) -> Iterator[str]:
+    """Yield the names of the environment variables that differ, from the texts of `described`."""
+    for text in texts:
+        field, _, names = text.partition(": ")
+        if field == "Env" and names != _ORDER:
+            yield from names.split(", ")
 
 
 def _may_show(value: Any) -> bool:

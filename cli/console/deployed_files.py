@@ -17,6 +17,7 @@ from common.compose.problems import Problems
 from common.compose.project import Project
 from common.compose.section import Section
 from common.errors import Invalid
+from common.spec_diff import variables_in
 
 _KEPT = Path("deployed")  # no compose file can name it, because their paths are made absolute
 
@@ -27,11 +28,13 @@ def stack_keeping(
     before: Tree,
     variables: Mapping[str, list[str]],
     built: Collection[str],
+    undone: Mapping[str, list[str]],
 ) -> tuple[Spec, list[str]]:
     """Return the stack `name` of `found`, and notes on what it keeps. Raises Invalid.
 
     `before` is the deployed compose file, and `variables` the environment of each service that
-    runs it. `built` names the deployed services whose images were built.
+    runs it. `built` names the deployed services whose images were built. `undone` says how each
+    service that was rolled back differs from that file, in the texts of `spec_diff.described`.
     """
     tree, notes = dict(found.tree), []
     for kind in ("secrets", "configs"):
@@ -60,6 +63,9 @@ def stack_keeping(
             raise Invalid(
                 f"services.{key}.env_file: the console has no other files; use: shoal stack deploy"
             )
+        lost = [f"{each}=" for each in variables_in(undone.get(f"{name}_{key}", ()))]
+        if _kept_variables(lost, old, entry, has_files):
+            raise _behind(key, "variables")
         kept[f"{name}_{key}"] = lines = _kept_variables(lines, old, entry, has_files)
         if lines:
             notes.append(f"services.{key} keeps its deployed {', '.join(map(_name, lines))}")
@@ -85,7 +91,8 @@ def stack_keeping(
                     f"services.{key}.{source}: the console has no files to build; use: "
                     "shoal stack deploy"
                 )
-            if f"{name}_{key}" not in variables:
+            fields = [text.partition(":")[0] for text in undone.get(f"{name}_{key}", ())]
+            if f"{name}_{key}" not in variables or "Image" in fields:
                 raise _behind(key, "image")
             notes.append(f"services.{key} keeps its deployed image")
     for kind in ("secrets", "configs"):

@@ -59,22 +59,21 @@ def _path(name: str) -> str:
     return f"/shoal/stacks/{quote(name, safe='')}"
 
 
-def _deployments(client: Client, name: str) -> list[dict[str, Any]] | None:
-    """Return the deployments of a stack, the last one first; None if the cluster stores none."""
+def _history(client: Client, name: str) -> dict[str, Any]:
+    """Return the history of a stack, the last deployment first; {} if the cluster stores none."""
     try:
-        history = client.get(f"{_path(name)}/deployments")
+        history: dict[str, Any] = client.get(f"{_path(name)}/deployments")
     except ApiError as error:
         if error.status != 404:  # releases before 0.4.0 do not know the route
             raise
-        return None
-    if not history.get("Enabled"):
-        return None
-    return list(history.get("Deployments") or ())
+        return {}
+    return history if history.get("Enabled") else {}
 
 
 def _last_number(client: Client, name: str) -> int | None:
-    found = _deployments(client, name)
-    return None if found is None else max((int(each["Number"]) for each in found), default=0)
+    if not (history := _history(client, name)):
+        return None
+    return max((int(each["Number"]) for each in history.get("Deployments") or ()), default=0)
 
 
 def _send(
@@ -99,30 +98,37 @@ def _image(service: dict[str, Any]) -> str:
     return str(service["TaskTemplate"]["ContainerSpec"]["Image"])
 
 
-def _deployed(client: Client, path: str, name: str) -> tuple[str, dict[str, list[str]], set[str]]:
-    """Return the deployed compose file, each service's environment, and the built services."""
+def _deployed(
+    client: Client, path: str, name: str
+) -> tuple[str, dict[str, list[str]], set[str], dict[str, list[str]]]:
+    """Return what `spec_of` needs to know about the deployed stack."""
     try:
         source = client.get(path).get("Source", "")
     except ApiError as error:
         if error.status != 404:
             raise
-        return "", {}, set()
-    specs = [
-        each["Spec"] for each in client.get("/services", filters={"label": [f"{STACK}={name}"]})
-    ]
+        return "", {}, set(), {}
+    services = client.get("/services", filters={"label": [f"{STACK}={name}"]})
+    specs, history = [each["Spec"] for each in services], _history(client, name)
+    steps = [step for last in (history.get("Deployments") or [])[:1] for step in last["Services"]]
     # A service that waits for a migration still has the image and variables of an earlier file.
-    held = {
-        step["Name"]
-        for last in (_deployments(client, name) or [])[:1]
-        for step in last["Services"]
-        if step["IsHeld"] and step["IsChanged"]
-    }
+    held = {step["Name"] for step in steps if step["IsHeld"] and step["IsChanged"]}
     variables = {
         spec["Name"]: spec["TaskTemplate"].get("ContainerSpec", {}).get("Env") or []
         for spec in specs
         if spec["Name"] not in held
     }
-    return source, variables, {spec["Name"] for spec in specs if SOURCES in spec["Labels"]}
+    # Scaling clears the status of a rollback, so a step that has failed counts, too.
+    back = {step["Name"] for step in steps if step["IsChanged"] and not step.get("IsReady")}
+    for each in services:
+        if (each.get("UpdateStatus") or {}).get("State", "").startswith("rollback"):
+            back.add(each["Spec"]["Name"])
+    undone = {
+        part["Name"]: part.get("Changed") or []
+        for part in history.get("Changes") or ()
+        if part["Kind"] == "service" and part["Name"] in back
+    }
+    return source, variables, {spec["Name"] for spec in specs if SOURCES in spec["Labels"]}, undone
 
 
 def spec_of(
@@ -131,11 +137,12 @@ def spec_of(
     deployed: str = "",
     variables: Mapping[str, list[str]] | None = None,
     built: Collection[str] = (),
+    undone: Mapping[str, list[str]] | None = None,
 ) -> tuple[dict[str, Any], list[str]]:
     """Return the compose file as a stack for the managers' API, and notes for the user.
 
     `deployed` is the compose file before, and `variables` the environment of each of its services.
-    `built` names those whose images were built. Raises CliError.
+    `built` names those whose images were built. For `undone`, see `stack_keeping`. Raises CliError.
     """
     before = {}
     if deployed:
@@ -143,7 +150,7 @@ def spec_of(
             before = _load(name, deployed).tree
     try:
         found = _load(name, source)
-        spec, kept = stack_keeping(found, name, before, variables or {}, built)
+        spec, kept = stack_keeping(found, name, before, variables or {}, built, undone or {})
         return spec | {"Source": stack.text(found, found.profiles)}, [*found.notes, *kept]
     except Invalid as error:
         raise CliError(str(error).replace("\nError: ", "\n")) from error

@@ -13,6 +13,7 @@ from cli.console.stack_files import deploy, plan, spec_of
 from cli.console.upstream import Upstream
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError, HttpError
+from common.spec_diff import described
 
 NAME = "<script>alert(1)</script>"
 
@@ -346,6 +347,52 @@ async def test_nothing_is_kept_of_a_service_that_a_failed_migration_has_held_bac
     else:
         assert "keeps its deployed" in (await plan(client, "shop", source))["Notes"][0]
     assert (await plan(client, "shop", "services: {web: {image: web}}"))["Notes"] == []
+
+
+@pytest.mark.parametrize(
+    ("state", "is_ready", "is_undone"),
+    [
+        ("rollback_completed", True, True),
+        (None, False, True),  # scaled after the rollback
+        ("completed", True, False),  # changed by hand
+    ],
+)
+@pytest.mark.parametrize(
+    ("entry", "wanted", "lacks"),
+    [
+        ("build: /app", {"Image": "new"}, "image"),
+        ("build: /app", {"Image": "long" * 20}, "image"),
+        ("build: /app", {"User": "new"}, ""),
+        ("image: web, env_file: /a.env", {"Env": ["KEY=old", "MORE=1"]}, "variables"),
+        ("image: web, environment: [A=1, KEY]", {"Env": ["A=1", "KEY=new"]}, "variables"),
+        ("image: web, env_file: /a.env, environment: [A=1]", {"Env": ["A=1", "KEY=old"]}, ""),
+        ("image: web, env_file: /a.env", {"Image": "web"}, ""),
+    ],
+)
+async def test_what_a_rollback_of_a_service_has_undone_is_not_kept(
+    monkeypatch, state, is_ready, is_undone, entry, wanted, lacks
+):
+    source, old = f"services: {{web: {{{entry}}}}}", {"Image": "old", "Env": ["KEY=old"]}
+    step = {"Name": "shop_web", "IsHeld": False, "IsChanged": True, "IsReady": is_ready}
+    change = {"Kind": "service", "Name": "shop_web", "Changed": [*described(old | wanted, old)]}
+    spec = {"Name": "shop_web", "Labels": {}, "TaskTemplate": {"ContainerSpec": old}}
+    service = {"Spec": spec, "UpdateStatus": state and {"State": state}}
+    last = {"Number": 2, "Services": [step]}
+    answers = {
+        "deployments": {"Enabled": True, "Deployments": [last], "Changes": [change]},
+        "shop": {"Source": source},
+        "services": [service],
+        "shop_web": service,
+    }
+    monkeypatch.setattr("cli.console.stack_files.pin_all", lambda *_: None)
+    monkeypatch.setattr(Client, "get", lambda _, path, **__: answers[path.rpartition("/")[2]])
+    monkeypatch.setattr(Client, "post", lambda *_, **__: {})
+    client = Client("unix:///none")
+    if is_undone and lacks:
+        with pytest.raises(CliError, match=f"does not have its {lacks}"):
+            await plan(client, "shop", source)
+    else:
+        assert "keeps its deployed" in (await plan(client, "shop", source))["Notes"][0]
 
 
 @pytest.mark.parametrize("entry", ["env_file: [{path: /a, required: false}]", "environment: [KEY]"])
