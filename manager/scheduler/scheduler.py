@@ -37,6 +37,9 @@ from manager.store.view import Tx, View
 # Maximum number of tasks per transaction. More tasks would need a large Raft entry, and block the
 # event loop.
 TASKS_PER_TX = 500
+# For so long after a task has stopped, its successor goes before tasks that are bound to a node.
+# This outlasts the waits for nodes and for the replacements of crashed tasks.
+SUCCESSOR_FIRST = dt.timedelta(seconds=10)
 ASSIGNED_MESSAGE = "scheduler assigned task to node"
 CLOSED_MESSAGE = "no longer wanted before it had a node"
 
@@ -202,9 +205,19 @@ class Scheduler:
         self._nodes.volumes.write_publish_status(tx, now, self._node)
 
     def _place_all(self, tx: Tx, now: dt.datetime) -> None:
-        groups: dict[GroupKey, list[Task]] = {}
         arrivals = self._nodes.arrivals
-        for task in self._take(tx):
+        # The room that an update makes is for the new task of that slot, whoever else waits.
+        times = {id: _made_room_at(tx, id) for id in itertools.islice(self._dirty, TASKS_PER_TX)}
+        ids, long_ago = sorted(times, key=times.__getitem__, reverse=True), now - SUCCESSOR_FIRST
+        for _, equals in itertools.groupby(ids, lambda id: max(times[id], long_ago)):
+            self._place_equals(tx, equals, now)
+        if self._nodes.arrivals != arrivals:
+            self._retry()
+
+    def _place_equals(self, tx: Tx, ids: Iterable[str], now: dt.datetime) -> None:
+        """Place tasks with the same claim to free room, first those without a choice of nodes."""
+        groups: dict[GroupKey, list[Task]] = {}
+        for task in self._take(tx, ids):
             if _wants_end(task):
                 _end_task(tx, task, now)
             elif not _wants_place(task):
@@ -235,8 +248,6 @@ class Scheduler:
                         self._retry_later(tx, task, reason, now)
                 else:
                     reason = self._place(tx, piece, now)
-        if self._nodes.arrivals != arrivals:
-            self._retry()
 
     def place_new(self, tx: Tx, tasks: Sequence[Task], now: dt.datetime) -> dict[str, Task]:
         """Choose nodes for tasks that the caller will write in `tx`.
@@ -306,10 +317,7 @@ class Scheduler:
         info = self._nodes.get(id)
         return info.node if info is not None else None
 
-    def _take(self, tx: Tx) -> Iterable[Task]:
-        ids = list(itertools.islice(self._dirty, TASKS_PER_TX))
-        # The room that an update makes is for the new task of that slot, whoever else waits.
-        ids.sort(key=lambda id: _made_room_at(tx, id), reverse=True)
+    def _take(self, tx: Tx, ids: Iterable[str]) -> Iterable[Task]:
         for id in ids:
             if tx.is_full:
                 return
@@ -402,7 +410,9 @@ def _made_room_at(view: View, id: str) -> dt.datetime:
     if task is None or not task.status.err or not task.service_id:
         return ZERO_TIME
     slot = view.find(Task, slot=slot_of(task))
-    stopped = (old for old in slot if old.node_id and not old.desired_state.to_run)
+    # A global task has a node id even if it never got room there.
+    placed = (t for t in slot if t.status.state.has_node and t.status.message != CLOSED_MESSAGE)
+    stopped = (old for old in placed if old.node_id and not old.desired_state.to_run)
     return max((old.updated_at for old in stopped), default=ZERO_TIME)
 
 

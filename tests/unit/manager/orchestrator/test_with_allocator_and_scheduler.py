@@ -330,11 +330,16 @@ async def test_a_paused_update_stops_no_old_task_to_make_room(full_world: World)
     await full_world.all_running(web, 1, "web:2")
 
 
-async def test_the_room_of_an_old_task_goes_to_its_successor(full_world: World) -> None:
+@pytest.mark.parametrize("rival", ["plain", "global", "with data"])
+async def test_the_room_of_an_old_task_goes_to_its_successor(full_world: World, rival: str) -> None:
     size: dict[str, Any] = {"constraints": ["node.id==n1"], "memory": 6 * build.GIB}
     web = await full_world.create(**size)
     await full_world.all_running(web, 1)
-    await full_world.create("other", **size)
+    task = build.task_spec(**size)
+    if rival == "with data":
+        mounts = (Mount(type="volume", source="db", target="/db"),)
+        task = replace(task, container_spec=ContainerSpec(image="db:1", mounts=mounts))
+    await full_world.create("other", task=task, global_=rival == "global")
     await asyncio.sleep(10)
     await full_world.update(web, image="web:2")
     await full_world.all_running(web, 1, "web:2")
@@ -426,3 +431,14 @@ async def test_a_crashed_task_that_is_not_replaced_keeps_no_room(full_world: Wor
     began = full_world.now
     await full_world.all_running(other, 1)
     assert full_world.now - began < 1
+
+
+async def test_a_global_task_that_never_ran_inherits_no_room(full_world: World) -> None:
+    size: dict[str, Any] = {"constraints": ["node.id==n1"], "memory": 6 * build.GIB}
+    web = await full_world.create(**size)
+    await full_world.all_running(web, 1)
+    other = await full_world.create("other", global_=True, **size)
+    await asyncio.sleep(10)
+    await full_world.update(web, image="web:2")
+    await full_world.update(other, image="other:2")
+    await full_world.all_running(web, 1, "web:2")
