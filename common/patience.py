@@ -14,7 +14,8 @@ CRASHING_S = 20.0
 # The same while other tasks are starting. There is a limit, as they may wait for the crashing one.
 CRASHING_MAX_S = 60.0
 # Seconds for which tasks must have been without a node or an address. The stop grace period is
-# added, because old tasks may still hold what the new ones need.
+# added, because old tasks may still hold what the new ones need. They may have the previous
+# spec, so its period counts if it is longer.
 BLOCKED_S = 20.0
 _DEPENDENCY = re.compile(r"waits for (the update of )?service ")
 _HOME = re.compile(

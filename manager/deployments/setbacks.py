@@ -68,7 +68,9 @@ class Setbacks:
                 return Failure(text, task)
         if not reason:
             self._moved_at = now
-        limit = patience.BLOCKED_S + defaults.stop_time(service.spec.task_template).total_seconds()
+        specs = service.spec, service.previous_spec or service.spec
+        stop_time = max(defaults.stop_time(spec.task_template) for spec in specs)
+        limit = patience.BLOCKED_S + stop_time.total_seconds()
         if (now - self._moved_at).total_seconds() < limit or not reason:
             return None
         return Failure(f"{service.spec.name}: a task could not start for {limit:g} s: {reason}")

@@ -88,9 +88,8 @@ class Setbacks:
         is_hopeless = reason and activity is self.activity and (is_blocked or around is not None)
         if self._moved_at is None or not is_hopeless:
             self._moved_at = now
-        container = service["Spec"]["TaskTemplate"].get("ContainerSpec") or {}
-        periods = 2 if (service["Spec"].get("Labels") or {}).get(ROUTE) else 1
-        limit_s = BLOCKED_S + periods * container.get("StopGracePeriod", _GRACE_NS) / fmt.SECOND_NS
+        specs = service["Spec"], service.get("PreviousSpec") or service["Spec"]
+        limit_s = BLOCKED_S + max(map(_stop_time_s, specs))
         self.blocked_s = now - self._moved_at
         if self.blocked_s >= limit_s:
             return TasksFailed(f"a task could not start for {limit_s:g} s: {fmt.printable(reason)}")
@@ -160,6 +159,12 @@ def update_waits(service: Service) -> str:
 def is_updating(service: Service) -> bool:
     """Whether an update, a rollback or a rebalancing is in progress."""
     return (service.get("UpdateStatus") or {}).get("State") in ("updating", "rollback_started")
+
+
+def _stop_time_s(spec: Mapping[str, Any]) -> float:
+    container = (spec.get("TaskTemplate") or {}).get("ContainerSpec") or {}
+    periods = 2 if (spec.get("Labels") or {}).get(ROUTE) else 1
+    return periods * int(container.get("StopGracePeriod", _GRACE_NS)) / fmt.SECOND_NS
 
 
 def _service_state(service: Service, *, is_empty: bool) -> tuple[Activity, str]:

@@ -198,3 +198,9 @@ def test_a_global_service_with_only_ended_tasks_and_no_node_fails():
     spec = {"Mode": {"Global": {}}, "TaskTemplate": {}}
     slots = {"app": lambda _: [task(0, "shutdown", desired="shutdown")]}
     assert "no node is available" in Cluster(slots, app={"Spec": spec}).deploy()
+
+
+def test_an_old_task_gets_its_own_grace_period_to_make_room():
+    before = {"TaskTemplate": {"ContainerSpec": {"StopGracePeriod": 60 * 10**9}}}
+    cluster = Cluster({"db": waiting("pending", NO_NODE, until=55)}, db={"PreviousSpec": before})
+    assert cluster.deploy() == ""
