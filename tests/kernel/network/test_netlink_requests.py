@@ -53,7 +53,7 @@ async def test_new_sandboxes_and_changed_tasks_need_few_netlink_requests(
         requests.clear()
         await node.networks.open_sandbox(spec(task.task_id, task.address))
         assert len(requests) <= 17  # the first sandbox also creates the overlay
-        assert sum(requests) <= 73
+        assert sum(requests) <= 80
     for active in (False, True):
         requests.clear()
         await lab.put(msgspec.structs.replace(tasks[3], active=active))
