@@ -7,6 +7,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import make_mocked_request
 
+from common.config import DaemonConfig
 from node.api.cluster.swarm import SwarmRoutes
 
 
@@ -22,7 +23,9 @@ async def test_force_new_cluster_outside_a_cluster_is_a_normal_swarm_init(
 
     monkeypatch.setattr("node.membership.create_cluster.create_cluster", made)
     monkeypatch.setattr("node.membership.recover_cluster.force_new_cluster", forced)
-    daemon: Any = SimpleNamespace(swarm=SimpleNamespace(state=state), load_swarm=object)
+    daemon: Any = SimpleNamespace(
+        swarm=SimpleNamespace(state=state), load_swarm=object, config=DaemonConfig()
+    )
     request = make_mocked_request(
         "POST", "/swarm/init", headers={"Content-Type": "application/json"}
     )
