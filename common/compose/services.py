@@ -84,7 +84,7 @@ def service(
     if section.text("pull_policy") not in ("", "missing", "if_not_present"):
         section.note("pull_policy", f"is left out: {_PULLED}")
     if section.text("container_name"):
-        why = "is only a network alias: the cluster names containers, as there may be several"
+        why = "is only an alias on the stack's own networks; for external ones, add it to aliases:"
         section.note("container_name", why)
     host = section.text("hostname")
     aliases = {alias for one in networks for alias in one.get("Aliases", ())}

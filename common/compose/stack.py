@@ -273,7 +273,7 @@ class _Stack:
         elif mode:
             section.note("network_mode", f"{mode} is left out: the service is on network default")
         wishes = section.sections("networks") or {"default": Section({}, (), section.problems)}
-        names = [name, section.text("container_name") or name]
+        container_name = section.text("container_name") or name
         found: list[Spec] = []
         for key, wish in wishes.items():
             wish.leave_out(_LEFT_OUT)
@@ -290,6 +290,8 @@ class _Stack:
             if target in _NODE_NETWORKS:
                 found.append({"Target": target})
                 continue
+            # On a shared network, it could be the full name of another stack's service.
+            names = [name] if _is_external(network) else [name, container_name]
             attachment = {"Target": target, "Aliases": list(dict.fromkeys([*names, *aliases]))}
             found.append(attachment | ({"DriverOpts": options} if options else {}))
         return found

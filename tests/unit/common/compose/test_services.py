@@ -191,7 +191,7 @@ def test_an_invalid_service_option_is_refused_with_advice(
 @pytest.mark.parametrize(
     ("text", "note"),
     [
-        ("container_name: a", "container_name: is only a network alias: the cluster names"),
+        ("container_name: a", "container_name: is only an alias on the stack's own networks"),
         ("ipc: host", "ipc: is left out: each task has its own"),
         ("pid: host", "pid: is left out"),
         ("userns_mode: host", "userns_mode: is left out"),
@@ -243,6 +243,19 @@ def test_ignored_or_unclear_service_options_give_a_note(
     assert [each.startswith(f"services.web.{note}") for each in project.notes] == [True]
     aliases = ["web", "a"] if text == "container_name: a" else ["web"]
     assert spec["TaskTemplate"]["Networks"] == [{"Target": "s_default", "Aliases": aliases}]
+
+
+def test_a_container_name_is_no_alias_on_an_external_network(directory: Directory) -> None:
+    text = (
+        "services: {web: {image: x, container_name: shop_web, networks: [default, proxy]}}\n"
+        "networks: {proxy: {external: true}}"
+    )
+    directory.write({"c.yaml": text})
+    (spec,) = stack.stack(directory.project("c.yaml"), "staging")["Services"]
+    assert spec["TaskTemplate"]["Networks"] == [
+        {"Target": "staging_default", "Aliases": ["web", "shop_web"]},
+        {"Target": "proxy", "Aliases": ["web"]},
+    ]
 
 
 def test_options_with_the_same_meaning_in_docker_give_no_note(directory: Directory) -> None:
