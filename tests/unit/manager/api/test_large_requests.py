@@ -102,8 +102,9 @@ async def test_long_filters_are_applied_apart(world: World, monkeypatch, kind: s
         "secrets": secret_routes(daemon),
     }[kind]
     index = next(r.handler for r in routes.routes() if (r.method, r.path) == ("GET", f"/{kind}"))
+    (only,) = msgspec.json.decode((await index(make_mocked_request("GET", f"/{kind}"))).body)
     threads = note_threads(monkeypatch, list_filters, "_passes")
-    filters = msgspec.json.encode({"id": ["none"] * 6000 + [""]}).decode()
+    filters = msgspec.json.encode({"id": ["none"] * 6000 + [only["ID"]]}).decode()
     answer = await index(make_mocked_request("GET", f"/{kind}?filters={filters}"))
     assert len(msgspec.json.decode(answer.body)) == 1
     assert threads
