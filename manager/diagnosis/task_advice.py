@@ -192,10 +192,8 @@ def _flags_of(network: Network) -> list[str]:
         "--attachable": spec.attachable,
         "--ipv6": spec.enable_ipv6,
     }
-    return [flag for flag, is_on in wanted.items() if is_on] + [
-        "--opt",
-        "encrypted",
-    ] * spec.encrypted
+    flags = [flag for flag, is_on in wanted.items() if is_on]
+    return [*flags, "--opt", "encrypted"] if spec.encrypted else flags
 
 
 def _on_lost_nodes(view: View, service: Service, tasks: Sequence[Task]) -> Iterator[Advice]:
