@@ -30,7 +30,7 @@ _SCRIPT = f"""\
 cd {TREE} && ln -s /opt/venv .venv
 # The VM has no DNS server. With this address, name look-ups fail at once instead of timing out.
 echo nameserver 127.0.0.1 >/etc/resolv.conf
-export HOME=/root PATH=/opt/venv/bin:$PATH LANG=C.UTF-8
+export HOME=/root PATH=/opt/venv/bin:$PATH LANG=C.UTF-8 SHOAL_LAB_VM=1
 COMMAND </dev/virtio-ports/input >/dev/virtio-ports/output 2>&1
 echo $? >/dev/virtio-ports/status
 systemctl poweroff --force --force

@@ -1,11 +1,13 @@
 """Runs containers with AppArmor, on kernels that have it."""
 
+import os
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 from pathlib import Path
 
 import pytest
 
+from common.asyncio_tasks import run_in_thread_shielded
 from common.model.container import HostConfig
 from tests.support.fake_node import EngineNode, engine_node
 from tests.support.inside import begin, inside
@@ -17,6 +19,7 @@ pytestmark = [
     pytest.mark.root,
     pytest.mark.skipif(not AppArmor().enabled, reason="this machine's kernel has no AppArmor"),
 ]
+REMOVE = Path("/sys/kernel/security/apparmor/.remove")
 WHO = "cat /proc/self/attr/current"
 
 
@@ -52,6 +55,14 @@ async def test_apparmor_refuses_mounts_and_allows_signals(node: EngineNode) -> N
         assert (await anext(lines)).data == b"up\n"  # until the trap is set, TERM is ignored
     await node.engine.stop(ref, 60)
     assert node.engine.find(ref).current.exit_code == 7
+
+
+@pytest.mark.skipif(
+    not os.environ.get("SHOAL_LAB_VM"), reason="would unconfine this computer's own containers"
+)
+async def test_a_profile_that_the_kernel_has_lost_is_loaded_again(node: EngineNode) -> None:
+    await run_in_thread_shielded(REMOVE.write_text, "shoal-default")
+    assert await inside(node, WHO) == "shoal-default (enforce)\n"
 
 
 async def test_an_exec_has_the_profile_of_its_container(node: EngineNode) -> None:
