@@ -97,8 +97,8 @@ async def test_a_lost_image_index_is_restored_from_the_manifests(images, pulled)
     await again.open()
     try:
         # index.json also had the time of the pull, and that it was one. Without that, the image
-        # counts as built here, so no cleaning removes it.
-        assert again.record(pulled.id) == replace(record, tagged=0.0, pulled=False)
+        # counts as built here, so no cleaning removes it. It is private, as its login is unknown.
+        assert again.record(pulled.id) == replace(record, tagged=0.0, pulled=False, users=())
         assert (await again.pull(pulled.repo_tags[0])).repo_tags == pulled.repo_tags
     finally:
         await again.close()
