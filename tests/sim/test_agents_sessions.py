@@ -28,9 +28,10 @@ from common.protocol.dispatcher import (
     encode,
 )
 from common.wire.message_stream import StreamClosed
-from manager.store.store import Tx
+from manager.store.store import Store, Tx
 from tests.support import build
 from tests.support.agents_world import AgentsWorld, Machine
+from tests.support.memory_proposer import LoopClock, MemoryProposer
 from tests.support.memory_stream import Wire
 
 S = TaskState
@@ -368,6 +369,38 @@ async def test_new_managers_and_roles_are_pushed_to_open_sessions(world: AgentsW
         update = await peer.hear_of(SessionUpdate)
         assert isinstance(update, SessionUpdate)
         assert update.role == "manager"
+        world.machines[0].start()
+
+
+class LateProposer(MemoryProposer):
+    """As with Raft, the next entry may be applied before the proposer of this one continues."""
+
+    async def propose(self, data: bytes) -> int:
+        index = await super().propose(data)
+        await asyncio.sleep(0)
+        return index
+
+
+@pytest.mark.parametrize("iterations", range(20))
+async def test_an_agent_learns_of_a_manager_that_is_stored_while_it_registers(
+    world: AgentsWorld, iterations: int
+) -> None:
+    """The change is in the welcome or in an update, in whichever loop iteration it happens."""
+    world.store = Store(LoopClock())
+    world.store.lead(LateProposer(world.store))
+    async with world.running():
+        await world.machines[0].stop()
+        status = ManagerStatus(addr="192.0.2.9:2377")
+        other = Node(id="other", spec=node(world).spec, role=Role.MANAGER, manager_status=status)
+        peer = Peer(world, "node-1")
+        await peer.say(HELLO)
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        await world.store.update(lambda tx: tx.put(other))
+        told = await peer.hear_of(Welcome)
+        if not told.managers:
+            told = await peer.hear_of(SessionUpdate)
+        assert [manager.address for manager in told.managers] == [status.addr]
         world.machines[0].start()
 
 
