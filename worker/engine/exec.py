@@ -19,15 +19,14 @@ from worker.engine.events import EventBus
 from worker.engine.freezer import Freezer
 from worker.engine.model.container import Container
 from worker.engine.stdio import Pipes
-from worker.runtime import syscalls
+from worker.runtime import state_file, syscalls
 from worker.runtime.shim_client import ShimClient, ShimError
 
 _KEPT = 200  # number of ended processes that can still be inspected
 # Exit codes as in Docker: the program was not found, or there was another error.
 _NOT_FOUND, _NOT_STARTED = 127, 126
 _UNKNOWN = 255  # exit code if the kernel does not tell it, as before Linux 6.15
-# The kernel tells the exit code of an orphan only after the machine's init process has reaped the
-# orphan. So ask up to 40 times, every 0.05 seconds.
+# While the machine's init process reaps an orphan, neither /proc nor its pidfd has its exit code.
 _ATTEMPTS, _AGAIN_S = 40, 0.05
 _f = msgspec.field
 
@@ -253,13 +252,16 @@ class Execs:
 
     async def watch_orphan(self, entry: Exec) -> None:
         """Record the end of a process whose parent, the shim, has died."""
-        status = None
+        status = record = None
         with contextlib.suppress(ProcessLookupError):
             pidfd = syscalls.pidfd_open(entry.pid)
             try:
+                with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # already reaped
+                    started = state_file.start_time(entry.pid)
+                    record = state_file.Record(entry.pid, started, boot_id="", started_ns=0)
                 await ready(pidfd)
                 for _ in range(_ATTEMPTS):
-                    if (status := syscalls.pidfd_exit_status(pidfd)) is not None:
+                    if (status := state_file.foreign_status(pidfd, record)) is not None:
                         break
                     await asyncio.sleep(_AGAIN_S)
             finally:

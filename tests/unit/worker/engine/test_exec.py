@@ -1,6 +1,7 @@
 """Tests how the engine starts further processes in a container."""
 
 import os
+import signal
 import threading
 from pathlib import Path
 
@@ -72,3 +73,22 @@ async def test_inspect_counts_the_output_of_both_streams(
     assert [await pipes.read() for _ in range(3)] == [(1, b"dump"), (2, b"ok"), None]
     await engine.close()
     assert engine.execs.inspect(id)["OutputBytes"] == 6
+
+
+@pytest.mark.real_time
+@pytest.mark.parametrize(("script", "code"), [("exit 3", 3), ("kill $$", 128 + signal.SIGTERM)])
+async def test_an_orphan_has_its_exit_code_before_init_reaps_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: str, code: int
+) -> None:
+    engine = fake_engine(tmp_path, Kept(), monkeypatch)
+    await engine.open()
+    container = engine.find(await engine.create(ContainerCreate(image="img")))
+    await engine.start(container.id)
+    entry = engine.execs.find(engine.execs.create(container, ExecConfig(cmd=("true",))))
+    entry.pid = os.posix_spawnp("sh", ["sh", "-c", script], {})  # noqa: ASYNC221 - asyncio reaps
+    try:
+        await engine.execs.watch_orphan(entry)
+    finally:
+        os.waitpid(entry.pid, os.WNOHANG)  # noqa: ASYNC222 - does not block
+        await engine.close()
+    assert entry.exit_code == code
