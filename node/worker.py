@@ -108,7 +108,7 @@ class Worker:
         return {container.id: container.name for container in self.engine.list(all=True)}
 
     def _written_paths(self) -> set[str]:
-        # Failed containers count, because a full disk ends a database.
+        # Include failed containers: a database may have exited because its disk is full.
         return {
             mount.source
             for container in self.engine.list(all=True)

@@ -64,11 +64,11 @@ def fits(view: View, node_id: str, spec: TaskSpec) -> bool:
 
 
 def is_sent_away(view: View, node_id: str, task: Task) -> bool:
-    """Whether the user has told `task` to leave the directories that it has on a node.
+    """Whether the user's placement constraints move `task` off the node with its bind mounts.
 
-    No command moves a directory, so a new constraint or node label is how the user says where it
-    is. A new role of the node says nothing about files. So a constraint on the role counts only
-    if earlier tasks on the node show that it is new.
+    Users copy such directories themselves, and then change a constraint or a node label. Promoting
+    or demoting a node does not mean that they have done so. So an unmet `node.role` constraint
+    counts only if the slot's earlier tasks on the node did not have it.
     """
     node = view.get(Node, node_id)
     if node is None:

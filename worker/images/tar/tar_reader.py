@@ -18,7 +18,8 @@ _HEADERS_MAX = 1024 * 1024  # largest total size of the headers of one member, i
 _DIGITS_MAX = 8  # maximum bytes of a pax record's length field, with the space after it
 _NEWLINE = 0x0A
 _ZSTD_WINDOW = 128 * 1024 * 1024  # maximum memory for the window of a zstd frame
-_ZSTD_END = b"end of the zstd file" * 8  # repeated, so that its frame does not contain it as it is
+# Repeated, so that zstd compresses it. Stored verbatim, it could complete a truncated raw block.
+_ZSTD_END = b"end of the zstd file" * 8
 _XZ_MEMORY = 128 * 1024 * 1024
 _MAGIC = {
     b"\x1f\x8b": "gzip",
