@@ -7,6 +7,7 @@ volumes/NAME/filling      exists while an image's files are copied into the empt
 volumes/NAME/pending      exists until the volume's container is created, and while both are removed
 volumes/NAME/volume.json  labels, options and driver; with a copy (`common/disk/stored.py`)
 volumes/NAME/mark.json    what the cluster knows of these files, if anything (`mark_file.py`)
+volumes/.N.creating       a new volume until it has `_data`
 volumes/.N.removing       files that are being removed
 volumes/.MOVE.incoming    a volume that is being copied from another node (`incoming.py`)
 volumes/NAME/moved-by     the id of the `volume move` that brought the volume here, if any
@@ -21,6 +22,7 @@ import errno
 import logging
 import os
 import re
+import threading
 from collections.abc import Callable
 from pathlib import Path
 
@@ -34,7 +36,7 @@ from worker.volumes.damaged_record import Lost, Traces, judge, warning
 
 RECORD, DATA = "volume.json", "_data"
 _FILLING, _PENDING, _MOUNTED, MOVED_BY = "filling", "pending", "mounted", "moved-by"
-_REMOVING = re.compile(r"^\.[0-9]+\.removing\Z")
+_TEMPORARY = re.compile(r"^\.[0-9]+\.(creating|removing)\Z")
 _INCOMING = re.compile(r"^\..+\.incoming\Z")
 _ANONYMOUS = re.compile(r"^[0-9a-f]{64}\Z")
 
@@ -58,7 +60,7 @@ class Directories:
             self.root.chmod(0o700)
         found = {}
         for directory in list(self.root.iterdir()):
-            if _REMOVING.match(directory.name):
+            if _TEMPORARY.match(directory.name):
                 _delete(directory)
             elif _INCOMING.match(directory.name):
                 # Keep a complete copy until the leader decides about it. It may be the volume's
@@ -119,9 +121,10 @@ class Directories:
         directory = self.root / volume.name
         is_new = not directory.exists()
         try:
-            (directory / DATA).mkdir(parents=True, exist_ok=True)
             if is_new:
-                (directory / DATA).chmod(0o755)  # whatever the daemon's umask is
+                _create(directory)
+            else:
+                (directory / DATA).mkdir(exist_ok=True)
             if pending:
                 (directory / _PENDING).touch()
             directory.chmod(0o700)
@@ -259,6 +262,21 @@ def abandoned_copies(root: Path, name: str) -> list[Path]:
                 if stored.read(directory / RECORD, _parse).name == name:
                     found.append(directory)
     return found
+
+
+def _create(directory: Path) -> None:
+    """Create `directory` together with `_data`. Raises OSError.
+
+    If a crash left it empty, `load` could not tell it from a mount point of the user's.
+    """
+    new = directory.with_name(f".{threading.get_native_id()}.creating")
+    try:
+        (new / DATA).mkdir(parents=True, exist_ok=True)
+        (new / DATA).chmod(0o755)  # whatever the daemon's umask is
+        new.rename(directory)
+    except OSError:
+        remove_tree(new)
+        raise
 
 
 def _read(directory: Path) -> Volume:
