@@ -81,6 +81,7 @@ async def test_an_old_shim_starts_containers_with_crun(upgraded: Upgraded) -> No
 
 
 @needs_crun
+@pytest.mark.built_in  # or the shim loads its own code for other runtimes, before the upgrade
 async def test_an_old_shim_ends_a_start_with_crun_that_it_cannot_record(
     upgraded: Upgraded,
 ) -> None:
@@ -147,7 +148,9 @@ async def test_a_container_of_an_old_shim_is_entered_measured_paused_and_removed
     engine, ref = upgraded.node.engine, upgraded.sleeper
     container = engine.find(ref)
     cgroup = engine.freezer.cgroup(container)
-    same = ("sh", "-ec", 'first=$(cat /proc/1/cgroup); test "$first" = "$(cat /proc/self/cgroup)"')
+    show = "grep -v :name=systemd:"  # only runc and crun use this hierarchy; it has no controller
+    script = f'first=$({show} /proc/1/cgroup); test "$first" = "$({show} /proc/self/cgroup)"'
+    same = ("sh", "-ec", script)
     assert await engine.execs.run(container, same, 10.0, 100) == (0, b"")
     assert (await engine.statistics.stats(ref))["pids_stats"]["current"] >= 1
     await engine.pause(ref)
