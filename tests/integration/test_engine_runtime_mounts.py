@@ -11,7 +11,7 @@ from common.model.mounts import Mount
 from tests.integration.test_engine_escapes import mount_here
 from tests.integration.test_engine_runtimes import OTHERS
 from tests.support.fake_node import busybox_root, engine_node
-from tests.support.inside import begin
+from tests.support.inside import begin, inside
 from worker.engine.logs.logs import LogQuery
 from worker.runtime import syscalls as sc
 
@@ -79,3 +79,21 @@ async def test_mounts_behave_alike_with_each_runtime(
             await node.engine.wait(ref)
             again = [line.data async for line in node.engine.streams.logs(ref)]
             assert again.count(b"modes 750 1777 1777 710\n") == 2
+
+
+@pytest.mark.parametrize("runtime", ["shoal", *OTHERS])
+@pytest.mark.parametrize("mode", ["rw", "ro"])
+async def test_a_mount_keeps_the_restrictions_of_its_source(
+    tmp_path: Path, runtime: str, mode: str
+) -> None:
+    flags = ("ro", "nosuid", "nodev", "noexec")
+    async with engine_node(tmp_path) as node:
+        for flag in flags:
+            (tmp_path / flag).mkdir()
+            options = {"type": "none", "o": f"bind,{flag}", "device": str(tmp_path / flag)}
+            await node.engine.volumes.create(flag, opts=options)
+        host = HostConfig(runtime=runtime, binds=tuple(f"{one}:/{one}:{mode}" for one in flags))
+        lines = (await inside(node, "cut -d' ' -f2,4 /proc/mounts", host)).splitlines()
+        found = dict(line.split() for line in lines)
+        assert [flag for flag in flags if flag not in found[f"/{flag}"].split(",")] == []
+        assert found["/noexec"].startswith(mode)

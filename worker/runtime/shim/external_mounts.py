@@ -14,6 +14,22 @@ from worker.runtime import syscalls as sc
 from worker.runtime.init import mounts, tmpfs_modes
 from worker.runtime.plan import Mount, Plan
 
+_RESTRICTIONS = {
+    "ro": os.ST_RDONLY,
+    "nosuid": os.ST_NOSUID,
+    "nodev": os.ST_NODEV,
+    "noexec": os.ST_NOEXEC,
+}
+
+
+def _restrictions(source: str) -> list[str]:
+    """Return the options to repeat for a bind mount, because a runtime's remount clears them."""
+    try:
+        flags = os.statvfs(source).f_flag
+    except FileNotFoundError:  # the runtime reports it
+        return []
+    return [option for option, flag in _RESTRICTIONS.items() if flags & flag]
+
 
 def _propagation(mount: Mount) -> int:
     return mount.propagation[0] if mount.propagation else sc.MS_PRIVATE
@@ -44,6 +60,9 @@ def prepare(config: dict[str, Any], plan: Plan, sources: dict[int, int], directo
         config["mounts"][index]["source"] = f"{directory}/source-{index}"
         if plan.mounts[index].kind == "shm-of":
             config["mounts"][index] |= {"type": "bind", "options": ["bind"]}
+    for mount in config["mounts"]:
+        if mount.get("type") == "bind":
+            mount["options"] += _restrictions(mount["source"])
     if sources:
         # runc uses the first mount of cgroups that it finds, and newer kernels list mounts by age.
         # In a copy of the namespace, /sys/fs/cgroup is older than a read-only source that has it.
