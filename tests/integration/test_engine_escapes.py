@@ -11,7 +11,7 @@ import pytest
 from common.errors import Invalid, ShoalError
 from common.model.container import ContainerCreate, HostConfig
 from common.model.image import ImageConfig
-from tests.support.fake_node import EngineNode, busybox_root, engine_node
+from tests.support.fake_node import RUNTIME, EngineNode, busybox_root, engine_node
 from tests.support.inside import begin, inside
 from worker.engine.exec import ExecConfig
 from worker.engine.logs.logs import LogQuery
@@ -162,7 +162,11 @@ async def test_a_link_in_a_volume_does_not_lead_a_mount_outside(
     host = HostConfig(
         binds=("v:/data", "w:/data/link/new", f"{tmp_path}/image-top:/data/top/etc/more:ro"),
     )
-    await inside(node, "touch /data/link/new/x", host)
+    if RUNTIME == "crun":  # it refuses a link to a directory that the container lacks
+        with pytest.raises(ShoalError, match="data/link"):
+            await inside(node, "true", host)
+    else:
+        await inside(node, "touch /data/link/new/x", host)
     assert os.listdir(outside) == []
 
 

@@ -466,7 +466,7 @@ async def test_python_modules_of_an_image_are_never_imported(
         ref = await node.engine.create(
             ContainerCreate(image="evil", cmd=(command,), user="app", host_config=HostConfig())
         )
-        with pytest.raises(Invalid, match="exec:"):
+        with pytest.raises(Invalid, match=own_words("exec:", "exec")):
             await node.engine.start(ref)
         assert not (node.config.state_dir / "containers" / ref / "upper/OWNED").exists()
 

@@ -12,7 +12,7 @@ import pytest
 
 from common.errors import Conflict, Invalid, NotFound, ShoalError, Unavailable
 from common.model.container import ContainerCreate, HostConfig, RestartPolicy, Ulimit
-from tests.support.fake_node import EngineNode, engine_node, own_words
+from tests.support.fake_node import RUNTIME, EngineNode, engine_node, own_words
 from worker.engine.engine import Engine
 from worker.engine.freezer import Freezer
 from worker.engine.logs.logs import LogQuery
@@ -277,10 +277,11 @@ async def test_containers_may_open_fewer_files_than_the_shim_holds(tmp_path: Pat
     The shim has many files open for the input and output of its containers.
     """
     node = EngineNode(tmp_path)
-    node.config = msgspec.structs.replace(node.config, container_open_files=16)
+    limit = 64 if RUNTIME == "crun" else 16  # crun sets the limit before it opens the mounts
+    node.config = msgspec.structs.replace(node.config, container_open_files=limit)
     await node.restart(orderly=False)
     try:
-        assert await run(node.engine, "ulimit -Sn") == (0, "16\n")
+        assert await run(node.engine, "ulimit -Sn") == (0, f"{limit}\n")
     finally:
         await node.close()
 

@@ -102,7 +102,9 @@ def reported_failure(log: str) -> exec.Failure:
     code = 128
     if "executable file not found" in lower or "no such file or directory" in lower:
         code = 127
-    elif "permission denied" in lower or "is a directory" in lower:
+    elif any(
+        words in lower for words in ("permission denied", "is a directory", "open executable")
+    ):
         code = 126
     return exec.Failure(code, text)
 
