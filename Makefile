@@ -172,8 +172,10 @@ vm-disk: setup
 	@./tests/support/packages.sh vm
 	@$(BIN)/python -c 'from lab.vm.vm_image import image; image("$(DEBIAN)")'
 
+# A machine without Docker has not loaded br_netfilter, so only the tests that need it get it.
 vm-test-kernel: vm-disk
-	$(IN_VM) $(VM_PYTEST) tests/kernel
+	$(IN_VM) sh -c '$(VM_PYTEST) -m "not br_netfilter" tests/kernel && \
+		modprobe br_netfilter && $(VM_PYTEST) -m br_netfilter tests/kernel/network'
 
 vm-test-engine: vm-disk
 	$(IN_VM) $(VM_PYTEST) $(VM_ENGINE_TESTS) $(wildcard tests/integration/test_oci_*.py)

@@ -40,3 +40,8 @@ async def make_lab(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIter
 def needs_namespaces() -> None:
     if os.geteuid() != 0:
         pytest.skip("needs root")
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if item.get_closest_marker("br_netfilter") and not Path("/proc/sys/net/bridge").exists():
+        pytest.skip("needs br_netfilter")

@@ -52,7 +52,8 @@ async def test_a_container_is_open_on_the_bridge_only_while_it_is_connected_to_i
     plain = Place("plain", (await node.networks.open_sandbox(SandboxSpec(id="plain"))).netns)
     task, machine = Place("task", box.netns), Place("node", f"/run/netns/{node.netns}")
     # without asking for the address, the first packet leaves at once
-    known = f"ip neigh replace {box.node_address} lladdr {task.addresses[-1].mac} dev eth0"
+    mac = next(one.mac for one in task.addresses if one.ip == box.node_address)
+    known = f"ip neigh replace {box.node_address} lladdr {mac} dev eth0"
     sh("nsenter", f"--net={plain.netns}", *known.split())
     assert not heard(plain, task, box.node_address, machine)
     await node.networks.reconnect("task", (*wanted.attachments, BRIDGE))

@@ -3,7 +3,6 @@
 import asyncio
 import subprocess
 from collections.abc import Iterable
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -271,7 +270,7 @@ async def test_the_gateway_of_an_open_bridge_keeps_its_containers_apart(make_lab
     await reaches(a.netns, [f"{lab.nodes[0].address}:8080"], f"{address_on(b, 'open')}:80")
 
 
-@pytest.mark.skipif(not Path("/proc/sys/net/bridge").exists(), reason="needs br_netfilter")
+@pytest.mark.br_netfilter
 @pytest.mark.parametrize("filtered", [0, 1])
 async def test_containers_reach_published_ports_on_their_own_bridge(
     make_lab: MakeLab, filtered: int

@@ -43,6 +43,7 @@ async def test_sandboxes_with_macvlan_links_and_bridge_ports_reach_each_other(
         assert await ask(asking, box.node_address, 80) == {box.id: 1}
 
 
+@pytest.mark.br_netfilter
 async def test_sandboxes_reach_other_networks_if_bridged_packets_are_filtered(
     make_lab: MakeLab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -227,6 +228,7 @@ async def test_a_removed_trunk_link_is_created_again(make_lab: MakeLab) -> None:
     box = await node.networks.open_sandbox(SandboxSpec(id="new"))
     await lab.serve(box, "new")
     assert await ask(node.netns, box.node_address, 80) == {"new": 1}
+    await node.networks.close_sandbox("old")  # some kernels removed its link's rules with the link
 
 
 async def test_a_removed_bridge_is_created_again(
@@ -295,6 +297,7 @@ async def test_the_other_end_of_the_parent_link_is_switched_on_again(make_lab: M
     assert await ask(node.netns, box.node_address, 80) == {"box": 1}
 
 
+@pytest.mark.br_netfilter
 async def test_a_repair_keeps_filtering_on_for_a_newer_bridge_of_another_program(
     make_lab: MakeLab,
 ) -> None:
