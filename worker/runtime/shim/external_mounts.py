@@ -23,7 +23,7 @@ _RESTRICTIONS = {
 
 
 def _restrictions(source: str) -> list[str]:
-    """Return the options to repeat for a bind mount, because a runtime's remount clears them."""
+    """Return the source's mount flags as options, because a runtime's remount clears them."""
     try:
         flags = os.statvfs(source).f_flag
     except FileNotFoundError:  # the runtime reports it
