@@ -16,6 +16,7 @@ PROXY_MAC = "02:53"
 MARK = "Shoal-Proxy"
 NO_ROUTE, NO_TASK, NO_RESPONSE = "no-route", "no-task", "no-response"
 HEALTH_PATH = "/shoal-health"  # a proxy answers it with 200, unless the request matches a route
+PROBE_AGENT = "shoal"  # the user agent of the leader's requests to routes
 WILDCARD = "*."  # a host that begins like this stands for all names with one more label
 
 

@@ -9,6 +9,7 @@ import msgspec
 from yarl import URL
 
 from common.model import routes
+from common.model.routes import PROBE_AGENT
 from manager.certificates.lookup import NoAddress, addresses_of
 
 PORTS = dict(zip(("http", "https"), routes.PORTS, strict=True))
@@ -61,7 +62,7 @@ async def follow(
 async def _ask(
     session: aiohttp.ClientSession, method: str, url: URL, address: str, cookies: dict[str, str]
 ) -> Reply:
-    headers = {"Host": url.raw_host or "", "User-Agent": "shoal", "Accept-Encoding": "identity"}
+    headers = {"Host": url.raw_host or "", "User-Agent": PROBE_AGENT, "Accept-Encoding": "identity"}
     if cookies:
         headers["Cookie"] = "; ".join(map("=".join, cookies.items()))
     try:

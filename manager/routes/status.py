@@ -157,9 +157,8 @@ async def _ask(address: str, route: RouteStatus, login: str = "", *, secure: boo
             if server_certificate.STAND_IN.encode() in shown:
                 raise ssl.SSLError("the host has no certificate yet")
         request = f"HEAD {route.path or '/'} HTTP/1.1\r\nHost: {host}\r\n{login}"
-        transports.write(
-            writer, f"{request}User-Agent: shoal\r\nConnection: close\r\n\r\n".encode()
-        )
+        request += f"User-Agent: {routes.PROBE_AGENT}\r\nConnection: close\r\n\r\n"
+        transports.write(writer, request.encode())
         try:
             async with asyncio.timeout(RESPONSE_S):
                 mark = _MARK.search(await reader.readuntil(b"\r\n\r\n"))

@@ -9,6 +9,7 @@ import re
 import socket
 import tempfile
 from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 
 import msgspec
@@ -21,7 +22,7 @@ from common.model import routes
 from common.model.certificates import ACCOUNT_ID, PROBE_PATH, AcmeAccount, Certificate
 from common.model.secret import Secret, SecretSpec
 from common.model.service import Service
-from lab.routes import certificate
+from lab.routes import ask, certificate
 from manager.routes import proxy_service, status
 from manager.routes.listing import routes_of
 from manager.specs.route_password import digest
@@ -286,3 +287,28 @@ def test_after_any_changes_a_route_does_what_its_labels_say(
         assert path == ("/b" if "strip" in labels else "/api/b")
         assert proxy.get("b.test").status == (308 if "redirect" in labels else 404)
     assert proxy.loads <= 3
+
+
+class _LateBody(BaseHTTPRequestHandler):
+    """Answers HEAD with a body, which arrives only after the connection's next request."""
+
+    protocol_version = "HTTP/1.1"
+    owed = b""
+
+    def do_GET(self) -> None:
+        head, body = self.owed + b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\n", b"body\n"
+        self.owed = body if self.command == "HEAD" else b""
+        self.wfile.write(head if self.owed else head + body)
+        self.close_connection = False
+
+    do_HEAD = do_GET
+
+
+def test_a_body_in_the_response_to_a_probe_reaches_no_other_request(proxy: LocalProxy) -> None:
+    with echo_server(_LateBody) as port:
+        proxy.put(routed("web", {"": f"a.test:{port}"}))
+        with proxy.connect("a.test", secure=False) as connection:
+            probe = f"HEAD / HTTP/1.1\r\nHost: a.test\r\nUser-Agent: {routes.PROBE_AGENT}\r\n\r\n"
+            connection.sendall(probe.encode())
+            assert connection.recv(1000).startswith(b"HTTP/1.1 200")
+            assert ask(connection, "a.test")[:2] == (200, "body\n")

@@ -52,9 +52,9 @@ class _Echo(BaseHTTPRequestHandler):
 
 
 @contextlib.contextmanager
-def echo_server() -> Iterator[int]:
+def echo_server(handler: type[BaseHTTPRequestHandler] = _Echo) -> Iterator[int]:
     """Yield the port of a server that stands for a task."""
-    with ThreadingHTTPServer(("127.0.0.1", 0), _Echo) as server:
+    with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         try:
             yield server.server_port

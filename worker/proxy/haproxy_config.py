@@ -7,7 +7,15 @@ import hashlib
 from collections.abc import Iterator
 
 from common.model.certificates import CHALLENGE_PATH, TOKEN_PATTERN
-from common.model.routes import HEALTH_PATH, MARK, NO_RESPONSE, NO_ROUTE, NO_TASK, PORTS
+from common.model.routes import (
+    HEALTH_PATH,
+    MARK,
+    NO_RESPONSE,
+    NO_ROUTE,
+    NO_TASK,
+    PORTS,
+    PROBE_AGENT,
+)
 from worker.proxy.plan import (
     CRT_LIST,
     DIRECTORY,
@@ -101,6 +109,7 @@ _MISSPELT = (
 )
 
 # HAProxy formats an address slowly, so a connection does that once, instead of `option forwardfor`.
+# Some programs answer HEAD with a body. On a reused connection, it would corrupt the next response.
 _FRONTEND = f"""\
   log global
   option httplog
@@ -114,6 +123,7 @@ _FRONTEND = f"""\
   tcp-request session set-var(sess.client) src,lower
   http-request return status 200 content-type text/plain lf-string \
 "%[path,field(4,/)].%[str(thumbprint),map({map_path("acme")})]" if challenge token account
+  http-request set-header Connection close if METH_HEAD {{ hdr(user-agent) {PROBE_AGENT} }}
   http-request set-var(txn.host) req.fhdr(host),field(1,:/),rtrim(.),lower
   http-request set-var(txn.path) path"""
 
