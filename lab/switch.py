@@ -4,10 +4,13 @@ This namespace also stands for the world outside the cluster: programs in it can
 machine, as a client would.
 """
 
+import errno
 from collections.abc import Sequence
 from ipaddress import IPv4Interface, IPv4Network
 from pathlib import Path
 from typing import Any, Literal
+
+from pyroute2.netlink.exceptions import NetlinkError
 
 from lab.namespaces import LabError, Namespaces
 from lab.netlink import with_links
@@ -48,8 +51,12 @@ class Switch(Namespaces):
         far_end = {"ifname": "eth0", "address": _mac(address), "net_ns_pid": init.pid}
 
         def plug_in(links: Any) -> None:
-            for old in links.link_lookup(ifname=port):
-                links.link("del", index=old)
+            try:
+                links.link("del", ifname=port)
+            except NetlinkError as error:
+                # After a power-off, the kernel removes the old link at a time of its own.
+                if error.code != errno.ENODEV:
+                    raise
             links.link("add", ifname=port, kind="veth", peer=far_end)
             [bridge] = links.link_lookup(ifname=_BRIDGE)
             links.link("set", ifname=port, master=bridge, state="up")
