@@ -42,6 +42,8 @@ MARIADB = "--no-defaults --datadir=/data --innodb-log-file-size=8M --innodb-buff
 DATABASES = {
     "postgres": Database(
         "initdb -D /data -U postgres --no-sync --locale C --wal-segsize 1 --data-checksums",
+        # The server is not process 1 here, so a client may have the pid in a copy's lock file.
+        "rm -f /data/postmaster.pid; "
         "postgres -D /data -k /tmp -h '' -c shared_buffers=1MB -c max_wal_size=4MB "
         "-c min_wal_size=2MB",
         "psql -h /tmp -U postgres -Atq",
