@@ -1,6 +1,7 @@
 """Runs the user's commands, learns from them what was chosen or said, and checks the promise."""
 
 import contextlib
+import getopt
 import itertools
 import json
 import os
@@ -210,20 +211,27 @@ class Judge:
             case ["volume", "restore", service, *_] if service in self.services():
                 volume = _volume(self.services()[service])
                 return {volume: [History(witness.read(self.backups / volume))]}
-            case ["volume", "set-home", volume, node, *more]:
-                name = more[more.index("--copy") + 1] if "--copy" in more else volume
-                machine = self.hostname(node)
-                there = {n: f for (m, n), f in self.copies(volume).items() if m == machine}
-                if name not in there:
-                    return {volume: [History(files, node=machine) for files in there.values()]}
-                writers = self.ledgers[volume].writers
-                go_on = {
-                    id
-                    for id in self._active() & writers.keys()
-                    if name == volume and writers[id].node == machine
+            case ["volume", "set-home", *more]:
+                flags, (volume, node) = getopt.gnu_getopt(more, "", ["copy=", "from="])
+                named = {name.partition(".")[0]: name for flag, name in flags if flag == "--copy"}
+                return {
+                    one: self._histories_at(self.hostname(node), one, name)
+                    for one, name in ({volume: volume} | named).items()
                 }
-                return {volume: [History(there[name], go_on, machine)]}
         return {}
+
+    def _histories_at(self, machine: str, volume: str, name: str) -> list[History]:
+        """Return the files that `volume` gets from its copy `name` on `machine`."""
+        there = {n: f for (m, n), f in self.copies(volume).items() if m == machine}
+        if name not in there:
+            return [History(files, node=machine) for files in there.values()]
+        writers = self.ledgers[volume].writers
+        go_on = {
+            id
+            for id in self._active() & writers.keys()
+            if name == volume and writers[id].node == machine
+        }
+        return [History(there[name], go_on, machine)]
 
     def _active(self) -> set[str]:
         """Return the writers that write now."""
