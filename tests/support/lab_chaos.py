@@ -463,7 +463,10 @@ class Chaos:
                 if node["Status"]["State"] == "ready"
             ]
             names = {one.name for one in machines}
-            return names == set(ready) and all(map(self._runs, self._managers(machines)))
+            # A new leader waits for an absent node, whose tasks count as running until then.
+            hosts, running = self._names(machines[0]), self._running(machines[0]).values()
+            used = {hosts.get(task["NodeID"]) for tasks in running for task in tasks}
+            return used <= names == set(ready) and all(map(self._runs, self._managers(machines)))
 
         try:
             wait_until(converged, "the cluster is as it should be", SETTLE_S, 0.05)
