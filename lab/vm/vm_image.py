@@ -80,6 +80,7 @@ echo 'deb [trusted=yes] file:/opt/debs ./' >/etc/apt/sources.list
             *("nftables", "iptables", "conntrack", "tcpdump", "iperf3", "iputils-ping"),
             *("ca-certificates", "curl", "python3", "python3-venv"),
             *("busybox-static", "docker-registry", "crun", "runc", "tini", "git", "haproxy"),
+            "restic",
         ),
         offered=(),
         finish=f"""\
