@@ -54,7 +54,7 @@ class Switch(Namespaces):
             try:
                 links.link("del", ifname=port)
             except NetlinkError as error:
-                # After a power-off, the kernel removes the old link at a time of its own.
+                # After a power-off, the kernel removes the old link asynchronously.
                 if error.code != errno.ENODEV:
                     raise
             links.link("add", ifname=port, kind="veth", peer=far_end)
