@@ -30,7 +30,7 @@ from common.releases import is_older
 from common.version import VERSION
 
 # The newest release that added stored fields.
-NEWEST = "0.4.0"
+NEWEST = "0.5.0"
 
 # Possible values of the label shoal.upgrade.
 AUTO, HOLD, FINISH = "auto", "hold", "finish"
