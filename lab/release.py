@@ -14,6 +14,7 @@ COMMITS = {
     "0.1.0": "5dd9990d05481a1641f4b9ad7d3ac57480685454",
     "0.2.0": "2d99656c274e87a66da7c5843631400dfe215ffc",
     "0.3.0": "9a0b1bb7ee6195c659cfee68183a2959dcd86e25",
+    "0.4.0": "f8d3bb660c81ea9def8ac48951d71b66b3b86197",
 }
 LAST = list(COMMITS)[-1]  # the only release that has to work in a cluster with the current code
 _PACKAGES = ("common", "manager", "node", "worker")  # the Python packages that a daemon needs
