@@ -14,6 +14,7 @@ from manager.specs import (
     extensions,
     local_volumes,
     unnamed_volumes,
+    update_order,
 )
 from manager.specs.task_dirty import constraints, is_dirty
 from manager.store.view import View
@@ -27,10 +28,23 @@ def warnings(view: View, service: Service) -> list[str]:
         *backup_labels.warnings(service.spec),
         *_order_warnings(view, service),
         *_gap_warnings(view, service),
+        *_database_order_warnings(service),
         *_start_first_warnings(view, service),
         *hazards.warnings(view, service),
         *_spec_warnings(service.spec),
         *unnamed_volumes.warnings(view, service),
+    ]
+
+
+def _database_order_warnings(service: Service) -> list[str]:
+    spec = service.spec
+    asks = any(update_order.requests_start_first(spec, rollback=back) for back in (False, True))
+    if not asks or not (volume := update_order.database_volume(service)):
+        return []
+    return [
+        f"{spec.name} is stopped first despite the order start-first, because two database "
+        f"servers would corrupt {volume}; choose stop-first, or, if they can share the files, add "
+        f"the label {extension_labels.VOLUMES}={local_volumes.SHARED}"
     ]
 
 
@@ -52,6 +66,7 @@ def _gap_warnings(view: View, service: Service) -> list[str]:
         not spec.labels.keys() >= {extension_labels.STACK, extension_labels.ROUTE}
         or (spec.update_config is not None and spec.update_config.order)
         or spec.mode.name != "replicated"
+        or update_order.database_volume(service)
         or defaults.replicas(spec) != 1
         or all(mount.read_only for mount in local_volumes.volume_mounts(spec.task_template))
         or not any(
@@ -128,7 +143,7 @@ def _backup_warnings(view: View, service: Service) -> list[str]:
 
 def _order_warnings(view: View, service: Service) -> list[str]:
     spec = service.spec
-    if spec.mode.is_job or not defaults.update_rules(spec.update_config).start_first:
+    if not update_order.starts_first(service):
         return []
     most, why = _most_per_node(spec)
     if not most:

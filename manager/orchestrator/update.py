@@ -50,7 +50,7 @@ from manager.orchestrator.reconcile_state import (
     node_is_drained,
 )
 from manager.scheduler.scheduler import CLOSED_MESSAGE
-from manager.specs import defaults
+from manager.specs import defaults, update_order
 from manager.specs.defaults import UpdateRules
 from manager.specs.revisions import FAILED_UPDATE, restored_spec, with_revision
 from manager.specs.task_dirty import is_dirty
@@ -244,7 +244,7 @@ def advance(
     waits = context.update_waits_for if waiting else ""
     service = _with_wait_reason(service, waits or _without_place(context, task_plan, busy))
     for slot in sorted(waiting, key=_runs)[:free]:
-        _replace(context, task_plan, slot, start_first=rules.start_first)
+        _replace(context, task_plan, slot, start_first=starts_first(service))
     if waiting or busy or task_plan.is_part or any(_needs_update(context, s) for s in unheard):
         return service
     return _finish(context, task_plan, slots, service)
@@ -605,7 +605,7 @@ def _rules(service: Service) -> UpdateRules:
 
 def starts_first(service: Service) -> bool:
     """Whether an update of `service` stops an old task only after the new one runs."""
-    return _rules(service).start_first
+    return update_order.starts_first(service, rollback=_state(service) in _ROLLBACK_STATES)
 
 
 def _state(service: Service) -> str:

@@ -10,7 +10,7 @@ from common.model.volume import VolumeRecord, is_path
 from manager.scheduler.nodeinfo import NodeInfo, spec_key
 from manager.scheduler.nodeset import NodeSet, is_ready
 from manager.scheduler.placement import is_crowded_out, place
-from manager.specs import constraint, defaults, local_volumes
+from manager.specs import constraint, local_volumes, update_order
 from manager.specs.local_volumes import HOME, Scope
 from manager.specs.task_dirty import constraints
 from manager.specs.unfit_nodes import lack_something
@@ -147,7 +147,7 @@ def _may_leave(
         return True
     # What the home lacks may be held by the task before this one, which stops first.
     before = view.find(Task, slot=(service.id, task.slot))
-    starts_first = defaults.update_rules(service.spec.update_config).start_first
+    starts_first = update_order.starts_first(service)
     return not any(
         other.node_id in ids
         and (other.status.state.on_node or nodes.has_task(other.id))

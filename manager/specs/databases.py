@@ -5,6 +5,7 @@ Two of them must not have the same files. Their locks often fail between contain
 
 import itertools
 import posixpath
+import re
 from pathlib import PurePosixPath
 from typing import NamedTuple
 
@@ -23,12 +24,12 @@ class Database(NamedTuple):
 _DATABASES = (
     Database(
         "postgres postmaster pg_ctl",
-        "postgresql postgis pgvector timescaledb",
+        "postgresql postgis pgvector pgvecto-rs pgautoupgrade timescaledb timescaledb-ha",
         "/var/lib/postgresql/data /bitnami/postgresql",
     ),
     Database(
         "mysqld mysqld_safe mariadbd mariadbd-safe",
-        "mysql mariadb",
+        "mysql mysql-server mariadb percona percona-server",
         "/var/lib/mysql /bitnami/mysql /bitnami/mariadb",
     ),
     Database("mongod", "mongo mongodb", "/data/db /bitnami/mongodb"),
@@ -45,6 +46,8 @@ _BY_PROGRAM = {name: one for one in _DATABASES for name in one.programs.split()}
 _BY_IMAGE = _BY_PROGRAM | {name: one for one in _DATABASES for name in one.images.split()}
 # The options and variables with which these servers are given another data directory
 _SETTINGS = ("-D", "--pgdata", "--datadir", "--data-dir", "--dbpath", "--dir", "PGDATA")
+# A program that a shell script or a wrapper starts, as in `sh -c "chown …; exec postgres"`
+_STARTED = re.compile(r"(?:^|[;&\n]|\bexec |-c |\.sh |-- )(?=[ \t]*([\w./-]+)(?!\S))")
 
 
 class Data(NamedTuple):
@@ -95,3 +98,28 @@ def data_of(container: ContainerSpec, database: Database | None) -> Data | None:
             subpath = mount.volume_options.subpath if mount.volume_options else ""
             return Data(mount, subpath / directory.relative_to(mount.target))
     return None
+
+
+def possible_data_mounts(container: ContainerSpec) -> list[Mount]:
+    """Return the mounts in which a database server in `container` may have its data.
+
+    Unlike `data_of`, this includes guesses: servers that a script starts or whose configuration
+    file names the directory, and unknown images with a mount at a database's usual directory.
+    """
+    writable = [mount for mount in container.mounts if mount.source and not mount.read_only]
+    programs = _STARTED.findall(" ".join((*container.command, *container.args)))
+    started = (_BY_PROGRAM.get(posixpath.basename(program)) for program in programs)
+    database = served_by(container) or next(filter(None, started), None)
+    if (data := data_of(container, database)) is not None:
+        return [data.mount]
+    if database is not None:
+        return [m for m in writable if m.type != "bind" or not PurePosixPath(m.target).suffix]
+    usual = [directory for one in _DATABASES for directory in one.directories.split()]
+    usual.append("/var/lib/postgresql")  # from version 18 on, the data is in a subdirectory
+    chosen = [one.removeprefix("PGDATA=") for one in container.env if one.startswith("PGDATA=")]
+    return [
+        mount
+        for mount in writable
+        if any(map(PurePosixPath(mount.target).is_relative_to, usual))
+        or any(PurePosixPath(directory).is_relative_to(mount.target) for directory in chosen)
+    ]

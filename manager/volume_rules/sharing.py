@@ -12,7 +12,7 @@ from common.model.node import Node
 from common.model.service import Service, ServiceSpec
 from common.model.task import Placement, TaskSpec
 from common.model.volume import CopyState, VolumeRecord
-from manager.specs import constraint, defaults, extensions, local_volumes
+from manager.specs import constraint, defaults, extensions, local_volumes, update_order
 from manager.specs.local_volumes import ANYWHERE, HOME, SHARED, Scope
 from manager.specs.task_dirty import constraints
 from manager.store.view import Tx, View
@@ -144,9 +144,7 @@ def shared_at_update(view: View, service: Service, *, rollback: bool = False) ->
 
     Those without a home are often meant for several writers, so they count only with a database.
     """
-    spec = service.spec
-    config = spec.rollback_config if rollback else spec.update_config
-    if spec.mode.is_job or not defaults.update_rules(config).start_first:
+    if not update_order.starts_first(service, rollback=rollback):
         return []
     volumes = local_volumes.volumes_of(service, 1)
     names = [v.name for v in volumes if v.scope is not Scope.TASK] + local_volumes.paths_of(service)

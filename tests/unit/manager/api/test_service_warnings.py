@@ -103,13 +103,17 @@ async def test_start_first_is_named_wherever_a_database_may_have_its_files(
     world: World, settings: dict[str, Any], is_shared: bool
 ) -> None:
     service = web(update=UpdateConfig(order="start-first"), **settings)
-    assert ("both write" in await said(world, service)) is is_shared
+    text = "is stopped first" if "image" in settings else "both write"
+    assert (text in await said(world, service)) is is_shared
 
 
-async def test_start_first_is_named_if_only_rollbacks_have_it(world: World) -> None:
-    db = web("postgres", PGDATA)
+@pytest.mark.parametrize(
+    ("db", "text"),
+    [(web("postgres", PGDATA), "is stopped first"), (web(), "rollback order start-first")],
+)
+async def test_start_first_is_named_if_only_rollbacks_have_it(world: World, db, text) -> None:
     db = replace(db, spec=replace(db.spec, rollback_config=UpdateConfig(order="start-first")))
-    assert "rollback order start-first" in await said(world, db)
+    assert text in await said(world, db)
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from common.ids import Ids
 from common.model import extension_labels, port_wait
 from common.model.cluster import ClusterSpec, TaskDefaults
+from common.model.mounts import Mount
 from common.model.network import Network
 from common.model.node import NodeState
 from common.model.service import (
@@ -21,6 +22,7 @@ from common.model.service import (
 )
 from common.model.task import (
     SECOND,
+    ContainerSpec,
     LogDriver,
     Placement,
     PortConfig,
@@ -112,6 +114,39 @@ async def test_with_start_first_the_number_of_running_tasks_never_drops(world: W
         await world.state(web, "completed")
     assert watch.least == 4
     await world.all_running(web, 4, "web:2")
+
+
+PG = "/var/lib/postgresql/data"
+
+
+@pytest.mark.parametrize(
+    ("image", "target", "settings", "most"),
+    [
+        ("postgres:17", PG, {}, 1),
+        ("postgres:18", "/var/lib/postgresql", {}, 1),
+        ("mariadb", "/named/in/my-cnf", {}, 1),
+        ("shop-db", PG, {}, 1),
+        ("shop-db", "/pg", {"env": ("PGDATA=/pg/17",)}, 1),
+        ("redis", "/data", {"args": ("sh", "-c", "redis-server --requirepass $WORD")}, 1),
+        ("shop-db", "/db", {"command": ("sh", "-c", "chown a /db && exec /bin/mongod")}, 1),
+        ("shop-db", "/db", {"command": ("docker-entrypoint.sh", "postgres")}, 1),
+        ("postgres:17", PG, {"label": "shared"}, 2),
+        ("postgres:17", "/dumps", {"args": ("pg_dump", "-h", "postgres")}, 2),
+        ("web:1", "/data", {"args": ("wait-for-it.sh", "postgres:5432", "--", "serve")}, 2),
+    ],
+)
+async def test_a_database_stops_first_whatever_its_order(world, image, target, settings, most):
+    settings = dict(settings)
+    labels = {extension_labels.VOLUMES: settings.pop("label", "home")}
+    mounts = (Mount(type="volume", source="rows", target=target),)
+    container = ContainerSpec(image=image, mounts=mounts, **settings)
+    config = UpdateConfig(order="start-first", monitor=0)
+    db = await create_running(world, 1, config, container_spec=container, labels=labels)
+    async with Watch(world, db) as watch:
+        await world.update(db, image="own-build:2")
+        await world.state(db, "completed")
+    assert watch.least == most - 1
+    assert watch.most <= most
 
 
 async def test_an_update_waits_for_its_delay_after_each_task(world: World) -> None:

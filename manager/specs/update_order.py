@@ -1,0 +1,40 @@
+"""Decides whether the new task of a slot may start before the old one has stopped.
+
+Two database servers on the same files corrupt them, so a database stops first, whatever its spec
+says. The orchestrator asks here, so this also holds for specs that earlier releases have stored.
+"""
+
+from collections.abc import Iterator
+
+from common.model.service import Service, ServiceSpec
+from manager.specs import databases, defaults, extensions, local_volumes
+
+
+def requests_start_first(spec: ServiceSpec, *, rollback: bool = False) -> bool:
+    config = spec.rollback_config if rollback else spec.update_config
+    return not spec.mode.is_job and defaults.update_rules(config).start_first
+
+
+def starts_first(service: Service, *, rollback: bool = False) -> bool:
+    """Whether an update, or a rollback, stops an old task only after the new one runs."""
+    return requests_start_first(service.spec, rollback=rollback) and not database_volume(service)
+
+
+def database_volume(service: Service) -> str:
+    """Return a volume or directory that no two database servers of `service` may share, or ""."""
+    container = service.spec.task_template.container_spec
+    if container is None or not container.mounts:
+        return ""
+    if extensions.parse_stored(service.spec).volumes == local_volumes.SHARED:
+        return ""
+    sources = {mount.source for mount in container.mounts if not mount.read_only}
+    per_task = local_volumes.Scope.TASK
+    sources -= {v.name for v in local_volumes.volumes_of(service, 1) if v.scope is per_task}
+    return next((source for source in _database_sources(service) if source in sources), "")
+
+
+def _database_sources(service: Service) -> Iterator[str]:
+    # The previous spec counts, because the new one may have an image whose name says nothing.
+    for spec in filter(None, (service.spec, service.previous_spec)):
+        if (container := spec.task_template.container_spec) is not None:
+            yield from (mount.source for mount in databases.possible_data_mounts(container))
