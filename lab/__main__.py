@@ -96,9 +96,43 @@ def cut(cluster: Cluster, machine: str, direction: str) -> None:
 
 @lab.command()
 @click.argument("machine")
+@click.argument("other")
+@click.pass_obj
+def cut_path(cluster: Cluster, machine: str, other: str) -> None:
+    """Drop the packets between MACHINE and OTHER only."""
+    cluster.machine(machine).cut_path(cluster.machine(other))
+
+
+@lab.command()
+@click.argument("machine")
+@click.argument("percent", type=int)
+@click.pass_obj
+def loss(cluster: Cluster, machine: str, percent: int) -> None:
+    """Drop PERCENT of the packets from and to MACHINE."""
+    cluster.machine(machine).lose_packets(percent)
+
+
+@lab.command()
+@click.argument("machine")
+@click.pass_obj
+def freeze(cluster: Cluster, machine: str) -> None:
+    """Pause MACHINE: nothing runs, and its packets are lost."""
+    cluster.machine(machine).freeze()
+
+
+@lab.command()
+@click.argument("machine")
+@click.pass_obj
+def thaw(cluster: Cluster, machine: str) -> None:
+    """Let a frozen MACHINE continue."""
+    cluster.machine(machine).thaw()
+
+
+@lab.command()
+@click.argument("machine")
 @click.pass_obj
 def heal(cluster: Cluster, machine: str) -> None:
-    """Connect MACHINE to the network again."""
+    """End the cuts and the packet loss of MACHINE."""
     cluster.machine(machine).heal()
 
 
@@ -177,9 +211,10 @@ def _show(cluster: Cluster) -> None:
 def _state(cluster: Cluster, machine: Machine) -> str:
     if machine.init is None:
         return "off"
+    faults = cluster.switch.faults(machine.name)
     if cluster.switch.is_cut(machine.name):
-        return "cut off"
-    return "running" if machine.daemon else "no daemon"
+        return "frozen" if "frozen" in faults else "cut off"
+    return (", ".join(faults) or "running") if machine.daemon else "no daemon"
 
 
 def run(group: click.Group, module: str) -> None:

@@ -177,7 +177,7 @@ class Cluster:
         if "COVERAGE_PROCESS_CONFIG" in os.environ:  # a killed daemon would not save its results
             with contextlib.suppress(LabError):
                 self.each(Machine.stop_daemon, [m for m in self.machines if m.daemon])
-        self.each(lambda machine: machine.kill(), self.machines or self._strays())
+        self.each(lambda machine: machine.halt(), self.machines or self._strays())
         self.switch.down()
         left = cgroups.remove(self.prefix)
         if left:

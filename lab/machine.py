@@ -108,8 +108,18 @@ class Machine(Namespaces):
     def kill(self) -> None:
         """End the machine as in a power failure.
 
-        All processes, mounts and network interfaces disappear, but the disk stays.
+        All processes, mounts and network interfaces disappear, but the disk stays. Other machines
+        are not told: their connections to it stay open, and get no answers.
         """
+        if self._switch.init is None:
+            self.halt()
+            return
+        with self._switch.unplug(self.name):  # the kernel closes the sockets of killed processes
+            self.halt()
+        self._switch.clear(self.name, "frozen")
+
+    def halt(self) -> None:
+        """End the machine as the last step of a shutdown does, which closes its connections."""
         cgroups.thaw(self.cgroup_parent)
         super().down()
         left = cgroups.remove(self.cgroup_parent)
@@ -124,7 +134,7 @@ class Machine(Namespaces):
         Returns when the daemon's API answers again. Raises LabError and DaemonEnded.
         """
         self._end_daemon(signal.SIGPWR, deadline_s)  # the daemon reacts as at a shutdown by systemd
-        self.kill()
+        self.halt()
         self.start_daemon(deadline_s)
 
     def cut(self, direction: Direction = "both") -> None:
@@ -134,9 +144,36 @@ class Machine(Namespaces):
         """
         self._switch.cut(self.name, direction)
 
+    def cut_path(self, other: "Machine") -> None:
+        """Drop the packets between this machine and `other`, until one of them is healed."""
+        if other.name == self.name:
+            raise LabError(f"a path needs two machines, but both are {self.name}")
+        self._switch.cut_path(self.name, other.name)
+
+    def lose_packets(self, percent: int) -> None:
+        """Drop `percent` of the machine's packets at random, in each direction."""
+        self._switch.drop(self.name, "lossy", percent)
+
     def heal(self) -> None:
-        """Connect the machine's cable again. Safe to repeat."""
+        """End the machine's cuts and its packet loss. Safe to repeat."""
         self._switch.heal(self.name)
+
+    def freeze(self) -> None:
+        """Pause the machine as a hypervisor does: nothing runs, and its packets are lost."""
+        init = self._require_init()
+        self._switch.drop(self.name, "frozen")
+        stopped: set[Process] = set()
+        while running := process.tree(init) - stopped:  # they may have forked meanwhile
+            for one in running:
+                one.signal(signal.SIGSTOP)
+            stopped |= running
+
+    def thaw(self) -> None:
+        """Let a frozen machine continue. Its clocks have not stood still. Safe to repeat."""
+        stopped = process.tree(self._require_init())
+        self._switch.clear(self.name, "frozen")
+        for one in stopped:
+            one.signal(signal.SIGCONT)
 
     def exec(self, *argv: str, deadline_s: float = 60) -> str:
         """Run `argv` on the machine, and return its output. Raises LabError if it fails."""
@@ -165,10 +202,14 @@ class Machine(Namespaces):
         path = f"{Path(sys.executable).parent}:{os.environ.get('PATH', '')}"
         return {**os.environ, "DOCKER_HOST": self.host, "SHOAL_HOST": self.host, "PATH": path}
 
-    def _is_plugged(self) -> bool:
+    def _require_init(self) -> Process:
         init = self.init
-        assert init is not None
-        return "eth0:" in Path(f"/proc/{init.pid}/net/dev").read_text()
+        if init is None:
+            raise LabError(f"{self.name} is not up; start it first")
+        return init
+
+    def _is_plugged(self) -> bool:
+        return "eth0:" in Path(f"/proc/{self._require_init().pid}/net/dev").read_text()
 
     def daemon_command(self) -> list[str]:
         """Write the daemon's configuration, and return the command that starts the daemon."""

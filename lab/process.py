@@ -91,6 +91,18 @@ def inside(init: Process) -> dict[int, Process]:
     return found
 
 
+def tree(root: Process) -> set[Process]:
+    """Return `root` and its descendants. For a lab machine, these include the containers."""
+    children: dict[int, list[Process]] = {}
+    for pid in pids():
+        if fields := _stat(pid):
+            children.setdefault(int(fields[1]), []).append(Process(pid, int(fields[19])))
+    found = [root]
+    for parent in found:
+        found.extend(children.pop(parent.pid, ()))
+    return set(found)
+
+
 def find_inside(init: Process, pid: int) -> Process | None:
     """Return the process that has the id `pid` inside a lab machine, or None."""
     known = _found_inside.get((init, pid))
@@ -111,10 +123,17 @@ def _inner_pid(pid: int) -> int:
     raise ProcessLookupError(f"no NSpid for process {pid}")
 
 
-def _start_of(pid: int) -> int | None:
+def _stat(pid: int) -> list[str]:
+    """Return the fields of /proc/PID/stat after the program's name; none if the process is gone."""
     try:
-        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     except (FileNotFoundError, ProcessLookupError):
+        return []
+
+
+def _start_of(pid: int) -> int | None:
+    fields = _stat(pid)
+    if not fields:
         return None
     # The state is that of the first thread. While others remain, they keep all files open.
     has_ended = fields[0] in "ZX" and int(fields[17]) <= 1

@@ -4,11 +4,12 @@ This namespace also stands for the world outside the cluster: programs in it can
 machine, as a client would.
 """
 
+import contextlib
 import errno
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from ipaddress import IPv4Interface, IPv4Network
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, get_args
 
 from pyroute2.netlink.exceptions import NetlinkError
 
@@ -16,6 +17,8 @@ from lab.namespaces import LabError, Namespaces
 from lab.netlink import with_links
 
 Direction = Literal["both", "in", "out"]
+# The comment of a rule that drops packets
+Fault = Literal["cut", "path cut", "lossy", "frozen"]
 _BRIDGE = "lab"
 _FILTER = "cuts"
 _IFF_UP = 1
@@ -27,7 +30,7 @@ class Switch(Namespaces):
     def __init__(self, directory: Path, subnet: IPv4Network) -> None:
         super().__init__("switch", directory)
         self.address = IPv4Interface(f"{subnet[-2]}/{subnet.prefixlen}")
-        # Exists after the first cut in one direction. Until then, nft has no rules to show.
+        # Exists after the first rule was added. Until then, nft has no rules to show.
         self._has_rules = directory / "has-rules"
 
     def up(self) -> None:
@@ -51,18 +54,20 @@ class Switch(Namespaces):
         far_end = {"ifname": "eth0", "address": _mac(address), "net_ns_pid": init.pid}
 
         def plug_in(links: Any) -> None:
-            try:
-                links.link("del", ifname=port)
-            except NetlinkError as error:
-                # After a power-off, the kernel removes the old link asynchronously.
-                if error.code != errno.ENODEV:
-                    raise
+            _change_if_present(links, "del", port)
             links.link("add", ifname=port, kind="veth", peer=far_end)
             [bridge] = links.link_lookup(ifname=_BRIDGE)
             links.link("set", ifname=port, master=bridge, state="up")
 
         with_links(self, plug_in)
         with_links(machine, lambda links: _start(links, "eth0", address))
+
+    @contextlib.contextmanager
+    def unplug(self, port: str) -> Iterator[None]:
+        """Disconnect a machine's cable, if it has one, and remove the cable after this context."""
+        with_links(self, lambda links: _change_if_present(links, "set", port, state="down"))
+        yield
+        with_links(self, lambda links: _change_if_present(links, "del", port))
 
     def cut(self, port: str, direction: Direction = "both") -> None:
         """Disconnect a machine's cable.
@@ -72,20 +77,25 @@ class Switch(Namespaces):
         if direction == "both":
             self._set(port, "down")
             return
-        self._heal_filter(port)
-        match = "oifname" if direction == "in" else "iifname"
-        rules = [f"add table bridge {_FILTER}"]
-        for hook in ("forward", "input", "output"):
-            chain = f"bridge {_FILTER} {hook}"
-            rules.append(f"add chain {chain} {{ type filter hook {hook} priority 0; }}")
-            if (hook, match) not in {("input", "oifname"), ("output", "iifname")}:
-                rules.append(f'add rule {chain} {match} "{port}" drop')
-        self._has_rules.touch()
-        self.run(["nft", "-f", "-"], stdin="\n".join(rules).encode())
+        self.clear(port, "cut")
+        self._add_rules("cut", f'{"oifname" if direction == "in" else "iifname"} "{port}"')
+
+    def cut_path(self, one: str, other: str) -> None:
+        """Drop the packets between two machines. Both still reach all others."""
+        ways = ((one, other), (other, one))
+        self._add_rules("path cut", *(f'iifname "{a}" oifname "{b}"' for a, b in ways))
+
+    def drop(self, port: str, fault: Fault, percent: int = 100) -> None:
+        """Drop `percent` of a machine's packets in each direction. Its link stays up."""
+        if not 1 <= percent <= 100:
+            raise LabError(f"a loss of {percent} %: give 1 to 100")
+        self.clear(port, fault)
+        chance = f"numgen random mod 100 < {percent}" if percent < 100 else ""
+        self._add_rules(fault, f'iifname "{port}" {chance}', f'oifname "{port}" {chance}')
 
     def heal(self, port: str) -> None:
-        """Connect a machine's cable again, in both directions. Safe to repeat."""
-        self._heal_filter(port)
+        """End the cuts and the packet loss of a machine. Safe to repeat."""
+        self.clear(port, "cut", "path cut", "lossy")
         self._set(port, "up")
 
     def is_cut(self, port: str) -> bool:
@@ -97,7 +107,24 @@ class Switch(Namespaces):
             flags = Path(f"/proc/{init.pid}/root/sys/class/net/{port}/flags").read_text()
         except OSError:
             return True
-        return not int(flags, 16) & _IFF_UP or f'"{port}"' in self._rules()
+        return not int(flags, 16) & _IFF_UP or bool({"cut", "frozen"} & set(self.faults(port)))
+
+    def faults(self, port: str) -> list[Fault]:
+        """Return the reasons for which rules drop packets of a machine."""
+        rules = "".join(line for line in self._rules().splitlines() if f'"{port}"' in line)
+        return [fault for fault in get_args(Fault) if f'"{fault}"' in rules]
+
+    def clear(self, port: str, *faults: Fault) -> None:
+        """Delete a machine's rules for `faults`, all at the same moment."""
+        chain, commands = "", []
+        for line in self._rules().splitlines():
+            words = line.split()
+            if words[:1] == ["chain"]:
+                chain = words[1]
+            elif f'"{port}"' in words and any(f'"{fault}"' in line for fault in faults):
+                commands.append(f"delete rule bridge {_FILTER} {chain} handle {words[-1]}")
+        if commands:
+            self.run(["nft", "-f", "-"], stdin="\n".join(commands).encode())
 
     def _rules(self) -> str:
         if not self._has_rules.exists():
@@ -105,27 +132,36 @@ class Switch(Namespaces):
         shown = self.run(["nft", "-a", "list", "table", "bridge", _FILTER], check=False)
         return shown.stdout.decode()
 
-    def _heal_filter(self, port: str) -> None:
-        chain = ""
-        for line in self._rules().splitlines():
-            words = line.split()
-            if words[:1] == ["chain"]:
-                chain = words[1]
-            elif f'"{port}"' in words:
-                delete = ["nft", "delete", "rule", "bridge", _FILTER, chain, "handle", words[-1]]
-                self.run(delete)
+    def _add_rules(self, fault: Fault, *matches: str) -> None:
+        commands = [f"add table bridge {_FILTER}"]
+        for hook in ("forward", "input", "output"):
+            chain = f"bridge {_FILTER} {hook}"
+            commands.append(f"add chain {chain} {{ type filter hook {hook} priority 0; }}")
+            commands += [f'add rule {chain} {match} drop comment "{fault}"' for match in matches]
+        self._has_rules.touch()
+        self.run(["nft", "-f", "-"], stdin="\n".join(commands).encode())
 
     def _make_bridge(self, links: Any) -> bool:
         """Create the bridge. Return False if it exists already."""
         if links.link_lookup(ifname=_BRIDGE):
             return False
         off = {"br_stp_state": 0, "br_forward_delay": 0, "br_mcast_snooping": 0}
-        links.link("add", ifname=_BRIDGE, kind="bridge", **off)
+        # Without an address of its own, a bridge borrows a port's, and loses it with that machine.
+        links.link("add", ifname=_BRIDGE, kind="bridge", address=_mac(self.address), **off)
         _start(links, _BRIDGE, self.address)
         return True
 
     def _set(self, port: str, state: Literal["up", "down"]) -> None:
         with_links(self, lambda links: links.link("set", ifname=port, state=state))
+
+
+def _change_if_present(links: Any, command: str, port: str, **settings: str) -> None:
+    try:
+        links.link(command, ifname=port, **settings)
+    except NetlinkError as error:
+        # After the end of a machine, the kernel removes its link asynchronously.
+        if error.code != errno.ENODEV:
+            raise
 
 
 def _start(links: Any, name: str, address: IPv4Interface) -> None:

@@ -114,6 +114,12 @@ class VirtualMachine(Machine):
 
     def kill(self) -> None:
         """End the machine as in a power failure. The disk stays."""
+        self.halt()
+        if self._switch.init is not None:
+            self._switch.clear(self.name, "frozen")
+
+    def halt(self) -> None:
+        """End QEMU. The machine's kernel ends with it, so it closes no connection."""
         qemu = self.init
         if qemu is not None:
             qemu.signal(signal.SIGKILL)

@@ -35,9 +35,9 @@ def play(context: click.Context) -> None:
     sys.exit(vms_story.run(BareCluster(**context.find_root().params), package))
 
 
-for _command in (lab.up, lab.down, lab.status, lab.shell, lab.cut, lab.heal, lab.kill, lab.start):
-    vms.add_command(_command)
-vms.add_command(lab.images)
+for _command in lab.lab.commands.values():
+    if _command not in (lab.play, lab.shop_images):
+        vms.add_command(_command)
 
 
 def main() -> None:

@@ -2,6 +2,7 @@
 
 import os
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -14,6 +15,7 @@ from lab.api import wait_until
 from lab.cluster import Cluster
 from lab.machine import DaemonEnded, Machine
 from lab.namespaces import LabError
+from lab.routes import Client
 
 pytestmark = pytest.mark.root
 BOOT_ID = "/proc/sys/kernel/random/boot_id"
@@ -77,6 +79,75 @@ def test_a_machine_can_be_disconnected_in_one_or_both_directions(cluster: Cluste
         two.heal()
         assert not cluster.switch.is_cut("m2")
         wait_until(lambda: reaches(one, two.ip), "nothing is lost any more", 10)
+
+
+def run_lab(*words: str) -> str:
+    return subprocess.check_output(
+        [sys.executable, "-m", "lab", "--prefix", PREFIX, *words], text=True
+    )
+
+
+def test_cutting_a_path_leaves_the_other_paths(cluster: Cluster) -> None:
+    cluster.prepare(3)
+    one, two, three = cluster.machines
+    three.boot()
+    run_lab("cut-path", "m1", "m2")
+    wait_until(lambda: reaches(three, one.ip) and reaches(three, two.ip), "m3 reaches both", 10)
+    assert not reaches(one, two.ip)
+    assert not cluster.switch.is_cut("m1")
+    two.heal()
+    wait_until(lambda: reaches(one, two.ip), "the path is back", 10)
+
+
+def test_a_lossy_machine_gets_some_of_its_packets(cluster: Cluster) -> None:
+    one, two = cluster.machines
+    wait_until(lambda: reaches(one, two.ip), "m2 is reached", 10)
+    ping = ("busybox", "ping", "-c", "100", "-i", "0.002", "-W", "1", two.ip)
+    run_lab("loss", "m2", "30")
+    assert 10 < one.exec(*ping).count("bytes from") < 90
+    two.heal()
+    assert cluster.switch.faults("m2") == []
+    with pytest.raises(LabError, match="101 %: give 1 to 100"):
+        two.lose_packets(101)
+
+
+def test_a_frozen_machine_neither_runs_nor_answers(cluster: Cluster) -> None:
+    one, two = cluster.machines
+    ticks = two.state_dir / "ticks"
+    script = f"while sleep 0.02; do echo >>{ticks}; done"
+    two.exec("sh", "-c", f"unshare --pid --fork sh -c '{script}' >/dev/null 2>&1 &")
+    wait_until(ticks.exists, "a container runs", 10)
+    run_lab("freeze", "m2")
+    assert "frozen" in run_lab("status")
+    before = ticks.read_text()
+    assert not reaches(one, two.ip)
+    assert ticks.read_text() == before
+    run_lab("thaw", "m2")
+    wait_until(lambda: ticks.read_text() != before and reaches(one, two.ip), "m2 continues", 10)
+    two.freeze()
+    two.kill()
+    two.boot()
+    wait_until(lambda: reaches(one, two.ip), "m2 is not frozen after a boot", 10)
+
+
+def connect_to_echo(cluster: Cluster, machine: Machine) -> socket.socket:
+    machine.exec("sh", "-c", "busybox nc -l -p 80 -e cat >/dev/null 2>&1 &")
+    wait_until(lambda: ":80 " in machine.exec("ss", "-ltn"), "the server listens", 10)
+    connection = Client(cluster, machine.ip).connect("")
+    connection.sendall(b"1")
+    assert connection.recv(1) == b"1"
+    return connection
+
+
+def test_a_power_failure_closes_no_connection_but_a_shutdown_does(cluster: Cluster) -> None:
+    one, two = cluster.machines
+    with connect_to_echo(cluster, one) as killed, connect_to_echo(cluster, two) as halted:
+        one.kill()
+        two.halt()
+        assert halted.recv(1) == b""
+        killed.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            killed.recv(1)
 
 
 def test_killing_a_machine_ends_its_processes_and_keeps_its_disk(cluster: Cluster) -> None:
