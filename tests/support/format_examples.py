@@ -215,6 +215,10 @@ def digest_with_ports() -> Json:
     return digest([backend])
 
 
+def digest_with_addresses() -> Json:
+    return digest([Peer(node_id="n1", index=1, address="192.0.2.1", ipv4=("203.0.113.1",))])
+
+
 def frame() -> Json:
     """Return the bytes that one manager sends to another for a message."""
 

@@ -13,6 +13,7 @@ import msgspec
 from common.backup.backup_file import Summary, _End, _Header
 from common.config import DaemonConfig
 from common.model.audit import AuditRecord
+from common.model.backups import Kit
 from common.protocol.ca import (
     Issued,
     IssueRequest,
@@ -118,6 +119,7 @@ FORMATS: Formats = {
     "backup summary": Summary,
     "backup header": _Header,
     "backup end": _End,
+    "recovery kit": Kit,
     # Between daemons
     "agent to manager": FromAgent,
     "manager to agent": ToAgent,
@@ -133,6 +135,7 @@ FORMATS: Formats = {
     "manager notice answer": NoticeAnswer,
     "digests of tables": Example(examples.digests),
     "digest of a task with its own ports": Example(examples.digest_with_ports),
+    "digest of a node with more addresses": Example(examples.digest_with_addresses),
     "paths between daemons": Example(examples.paths),
     "frame between managers": Example(examples.frame),
     "usage of the last hour": UsageSeries,

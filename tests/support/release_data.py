@@ -9,10 +9,13 @@ there. DIRECTORY gets:
     locked.tar.xz    its membership after the cluster was locked with the key in `unlock-key`
     worker.tar.xz    the membership of a worker
     cluster.backup   a backup of the cluster, encrypted with the key in `backup-key`
+    restic.tar.xz    a repository with the cluster and a volume, which `recovery.kit` opens
+    messages.json    what its nodes send in messages that leave no trace on a disk
 
-Needs root, an x86-64 machine, and Debian's pebble.
+Needs root, an x86-64 machine, and Debian's pebble and restic.
 """
 
+import json
 import os
 import shlex
 import struct
@@ -24,7 +27,12 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+import msgspec
+
 from cli import main as command_line
+from common.protocol.dispatcher import WarningsChanged
+from common.protocol.endpoint_table import Peer
+from common.protocol.local_volumes import LocalVolume
 from lab.api import wait_until
 from lab.cluster import Cluster
 from lab.images import File, archive, layer
@@ -61,6 +69,8 @@ services:
       labels: {shoal.loss_grace: 1m, shoal.route: "shop.test:8000"}
 volumes:
   rows:
+networks:
+  default: {internal: true}
 """
 LOG_SERVER = """\
 import socket
@@ -95,6 +105,7 @@ run -d --name told --log-driver syslog --log-opt syslog-address=tcp://127.0.0.1:
 run --name once hello:1
 create --name waiting hello:1
 access add ci --role deploy --stack shop --out FOLDER/access
+alert add --name chat http://127.0.0.1:9/hook
 """
 
 
@@ -156,6 +167,24 @@ def certify(cluster: Cluster, directory: Path) -> None:
         wait_until(lambda: "valid until" in shoal(machine, "certificate ls"), "it is issued", 120)
 
 
+def back_up(machine: Machine, repository: Path, target: Path) -> None:
+    """Back up the cluster and the stack's volume into a new repository, and pack that."""
+    repository.mkdir()
+    Path(machine.api.get("/volumes/shop_rows")["Mountpoint"], "orders").write_text("an order")
+    shoal(machine, f"backup enable {repository} --kit {target / 'recovery.kit'}")
+    pack(repository, target / "restic.tar.xz")
+
+
+def write_messages(path: Path) -> None:
+    messages = (
+        Peer(node_id="n1", index=1, address="192.0.2.1", ipv4=("203.0.113.1",)),
+        WarningsChanged(warnings=("a warning",)),
+        LocalVolume(name="data", swap_obstacle="an obstacle"),
+    )
+    encoded = {type(one).__name__: msgspec.msgpack.encode(one).hex() for one in messages}
+    path.write_text(json.dumps(encoded, indent=1) + "\n")
+
+
 def _running(machine: Machine) -> int:
     tasks = machine.api.get("/tasks")
     return sum(task["Status"]["State"] == "running" for task in tasks)
@@ -177,6 +206,7 @@ def pack(directory: Path, archive: Path) -> None:
 def main(target: Path) -> None:
     """Write all archives into the directory `target`."""
     target.mkdir(parents=True, exist_ok=True)
+    write_messages(target / "messages.json")
     with TemporaryDirectory() as temporary:
         directory = Path(temporary)
         cluster = Cluster("release", root=directory)
@@ -186,6 +216,7 @@ def main(target: Path) -> None:
             with helpers(machine, directory):
                 fill(machine, directory)
                 certify(cluster, directory / "pebble")
+                back_up(machine, directory / "repository", target)
                 (target / "backup-key").write_text(shoal(machine, "swarm backup-key -q") + "\n")
                 shoal(machine, f"swarm backup --output {target / 'cluster.backup'}")
                 machine.stop_daemon()
