@@ -56,6 +56,7 @@ from manager.specs.node_release import (
     BACKUPS,
     REPOSITORY_BACKUPS,
     SHARED_PORTS,
+    SIBLINGS,
     TIME_LIMITS,
     TIMES,
     check_managers,
@@ -469,6 +470,8 @@ def _complete(view: Tx, spec: ServiceSpec, service_id: str = "") -> ServiceSpec:
         check_managers(view, ACCESS, "access rights")
     if extension_labels.TIME_LIMIT in spec.labels:
         check_managers(view, TIME_LIMITS, "time limits of jobs")
+    if extension_labels.VOLUMES_WITH in spec.labels:
+        check_managers(view, SIBLINGS, "roles of one image on one volume")
     route_checks.check_releases(view, spec, view.get(Service, service_id))
     route_checks.check_secrets_are_seen(view, spec, view.get(Service, service_id))
     if extensions.has_newer_times(spec.labels):

@@ -21,6 +21,7 @@ from common.errors import Conflict, Invalid, NotFound, NotSupported
 from common.ids import Ids
 from common.model import extension_labels, task_template
 from common.model.base import Annotations, Model, to_builtins
+from common.model.cluster import Cluster
 from common.model.deployment import Deployment
 from common.model.image import RegistryAuth
 from common.model.network import IPAM, OVERLAY, Network, NetworkSpec
@@ -28,6 +29,7 @@ from common.model.secret import Config, ConfigSpec, Secret, SecretSpec
 from common.model.service import Service, ServiceSpec
 from common.model.stack import Stack, StackPart, StackSpec
 from common.model.stack_run import is_run
+from common.releases import is_older
 from common.spec_diff import described
 from manager.access.judge import check_names
 from manager.api import networks, services, validate
@@ -40,10 +42,12 @@ from manager.specs import cluster_volumes, pull_credentials, sight
 from manager.specs.backup_names import backup_name
 from manager.specs.backup_template import template_of
 from manager.specs.lookup import not_found
+from manager.specs.node_release import SIBLINGS
 from manager.specs.stacks import KINDS, P, Part, living, names, of_stack
 from manager.specs.swarm_reading import as_swarm_reads
 from manager.store.store import Store, Tx, View
 from manager.volume_rules import sharing
+from manager.volume_rules.siblings import mark_siblings
 
 PartSpec = ServiceSpec | NetworkSpec | SecretSpec | ConfigSpec
 Outcome = tuple[StackPart, ...]
@@ -140,7 +144,9 @@ class Stacks:
         read = map(as_swarm_reads, spec.services)
         spec = replace(spec, services=tuple(map(with_start_first, read)))
         self._check(spec)
-        return spec
+        if any(is_older(one.release, SIBLINGS) for one in self._store.view().all(Cluster)):
+            return spec
+        return replace(spec, services=mark_siblings(spec.services))
 
     def write(self, tx: Tx, spec: StackSpec, *, prune: bool) -> Outcome:
         """Write a whole stack that `prepared` has returned. Raises the errors of `deploy`."""

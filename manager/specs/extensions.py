@@ -130,6 +130,7 @@ class ServiceExtensions:
     - `sources`: a digest of what the image was built from, which only clients read
     - `open_to`: the stacks that may name the service in their own labels
     - `volumes`: how tasks share volumes, and whether they wait; "" means the cluster's policy
+    - `volumes_with`: the services that may run the same program on its volumes
     - `cert`: the secret with the certificate for `routes`; "" means one by ACME
     - `redirect`: the hosts whose clients are sent to the first host of `routes`
     - `strip`: whether tasks get requests without the path of their route
@@ -163,6 +164,7 @@ class ServiceExtensions:
     sources: str = ""
     open_to: str = ""
     volumes: str = ""
+    volumes_with: str = ""
     routes: tuple[route_label.Route, ...] = ()
     cert: str = ""
     redirect: tuple[str, ...] = ()
@@ -579,6 +581,7 @@ _READERS: dict[str, tuple[str, Callable[[str, str], Any]]] = {
     extension_labels.RUN_OF: ("run_of", text),
     extension_labels.SOURCES: ("sources", text),
     extension_labels.VOLUMES: ("volumes", volume_use),
+    extension_labels.VOLUMES_WITH: ("volumes_with", text),
     extension_labels.ROUTE: ("routes", route_label.parse),
     extension_labels.ROUTE_CERT: ("cert", text),
     extension_labels.ROUTE_REDIRECT: ("redirect", route_label.hosts),

@@ -23,6 +23,7 @@ REPOSITORY_BACKUPS = "0.4.0"  # first release that runs restic, and knows shoal.
 ROUTE_OPTIONS = "0.4.0"  # first release that knows wildcard hosts, shoal.route.strip and so on
 BACKEND_PORTS = "0.4.0"  # first release whose digest covers `IngressBackend.ports`, `Peer.ipv4`
 INTERNAL_MARKS = "0.4.0"  # first release that stores `NetworkAttachment.internal`
+SIBLINGS = "0.5.0"  # first release that knows the label shoal.volumes.with
 TIME_LIMITS = "0.4.0"  # first release that knows the label shoal.time_limit
 
 

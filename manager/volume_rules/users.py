@@ -141,12 +141,12 @@ def rivalry(volume: str, one: Service, other: Service, task: Task | None = None)
     """
     spec, slot = (task.spec, task.slot) if task is not None else (other.spec.task_template, -1)
     a, b = (s.container_spec or ContainerSpec() for s in (one.spec.task_template, spec))
-    is_same_image = not _identities(a.image).isdisjoint(_identities(b.image))
+    is_same_image = not image_identities(a.image).isdisjoint(image_identities(b.image))
     database = databases.served_by(a, b if is_same_image else None)
     if database != databases.served_by(b, a if is_same_image else None):
         database = None
     is_same = is_same_image and (a.command, a.args) == (b.command, b.args)
-    if one.id == other.id or not (database or is_same):
+    if one.id == other.id or not (database or (is_same and not _are_siblings(one, other))):
         return Rivalry.NONE
     names = named_by(one, volume), named_by(other, volume)
     ours, theirs = written(one, names[0]), written(other, names[1], slot, spec)
@@ -170,6 +170,14 @@ def rivalry(volume: str, one: Service, other: Service, task: Task | None = None)
         return Rivalry.NONE if has_own_data and not shares_data else Rivalry.POSSIBLE
     # Only within a stack is it likely that one of them is the other by a new name.
     return Rivalry.TWINS if is_alike and names[0] == names[1] else Rivalry.POSSIBLE
+
+
+def _are_siblings(one: Service, other: Service) -> bool:
+    """Whether one file has had both services, in different roles. See `siblings.py`."""
+    return stack_of(one.spec) == stack_of(other.spec) and any(
+        name_of(a) in extensions.parse_stored(b.spec).volumes_with.split(",")
+        for a, b in ((one, other), (other, one))
+    )
 
 
 def has_database_in(service: Service, volume: str) -> bool:
@@ -199,7 +207,7 @@ def _own_targets(a: ContainerSpec, b: ContainerSpec) -> list[str]:
     return [target for target, source in ours.items() if theirs.get(target, source) != source]
 
 
-def _identities(image: str) -> set[str]:
+def image_identities(image: str) -> set[str]:
     """Return the repository of `image`, and its digest: built images have their service's name."""
     name, _, digest = image.partition("@")
     directory, slash, last = name.rpartition("/")

@@ -59,6 +59,7 @@ LABELS = {
     "shoal.depends_on": "db:healthy",
     "shoal.loss_grace": "30s",
     "shoal.volumes": "home",
+    "shoal.volumes.with": "shop_worker",
     "shoal.sources": "5d41402abc4b2a76b9719d911017c592",
     "shoal.autoscale": "2-10",
     "shoal.autoscale.cpu": "60%",

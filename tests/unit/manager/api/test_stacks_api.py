@@ -31,6 +31,7 @@ from common.model.stack import StackSpec
 from common.model.task import ContainerSpec, FileTarget, PortConfig, SecretReference, TaskState
 from common.model.volume import VolumeSecret
 from manager.volume_backups.backup_spec import backup_job
+from manager.volume_rules.users import are_twins
 from node.api.cluster.stacks import StackRoutes
 from tests.support import build
 from tests.unit.manager.api.conftest import World
@@ -278,3 +279,26 @@ async def test_a_backup_job_does_not_keep_what_its_template_has_given_up(
     services = (db, plain) if keeps_backups else (replace(db, labels={}),)
     changes = await deployed(world, shop(*services, networks=(), secrets=()))
     assert changes[-2:] == ["remove s_net", "remove s_key"]
+
+
+def in_role(name: str, mode: str, image: str = "app:1", target: str = "/data") -> ServiceSpec:
+    mounts = (Mount(type="volume", source="s_data", target=target),)
+    container = ContainerSpec(image=image, env=(f"MODE={mode}",), mounts=mounts)
+    return build.service(name, container_spec=container).spec
+
+
+@pytest.mark.parametrize(
+    ("files", "one_waits"),
+    [
+        ([[in_role("s_a", "api"), in_role("s_b", "worker")]], False),
+        ([[in_role("s_a", "api"), in_role("s_b", "worker")], [in_role("s_a", "api")]], False),
+        ([[in_role("s_a", "api"), in_role("s_b", "api")]], True),
+        ([[in_role("s_a", "api")], [in_role("s_b", "renamed")]], True),
+        ([[in_role(name, name, "redis") for name in ("s_a", "s_b")]], True),
+        ([[in_role(name, name, "own", "/var/lib/mysql") for name in ("s_a", "s_b")]], True),
+    ],
+)
+async def test_roles_of_one_image_in_one_file_share_a_volume(world, files, one_waits):
+    for services in files:
+        await world.api.stacks.deploy(StackSpec(name="s", services=tuple(services)), prune=False)
+    assert are_twins("s_data", *world.store.view().find(Service)) is one_waits
