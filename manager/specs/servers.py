@@ -1,7 +1,8 @@
 """Tells services that have to keep running from those whose command may end."""
 
+from common.model import databases
 from common.model.service import Service
-from manager.specs import databases, defaults, extensions
+from manager.specs import defaults, extensions
 
 
 def is_server(service: Service) -> bool:

@@ -6,8 +6,9 @@ says. The orchestrator asks here, so this also holds for specs that earlier rele
 
 from collections.abc import Iterator
 
+from common.model import databases
 from common.model.service import Service, ServiceSpec
-from manager.specs import databases, defaults, extensions, local_volumes
+from manager.specs import defaults, extensions, local_volumes
 
 
 def requests_start_first(spec: ServiceSpec, *, rollback: bool = False) -> bool:
