@@ -11,10 +11,11 @@ from operator import attrgetter
 
 import msgspec
 
+from common.model import routes
 from common.model.base import Model
 from common.model.certificates import Certificate
 from common.model.extension_labels import ROUTE
-from common.model.node import Node, NodeState
+from common.model.node import Availability, Node, NodeState
 from common.model.service import Service
 from common.model.task import SECOND, Task
 from common.model.volume import VolumeHome, VolumeRecord
@@ -267,6 +268,7 @@ def _service_row(service: Service, status: ServiceStatus) -> ServiceRow:
 
 def _node_row(node: Node, tasks: Sequence[Task], is_leader: bool) -> NodeRow:
     here = [task for task in tasks if task.status.state.on_node]
+    is_drained = node.spec.availability is Availability.DRAIN  # then its proxy is not left over
     reserved = [
         task.spec.resources.reservations
         for task in here
@@ -282,7 +284,7 @@ def _node_row(node: Node, tasks: Sequence[Task], is_leader: bool) -> NodeRow:
         state=node.status.state.value,
         availability=node.spec.availability.value,
         release=node.description.engine.engine_version,
-        tasks=len(here),
+        tasks=sum(not (is_drained and routes.is_proxy(task)) for task in here),
         cpus=capacity.nano_cpus / SECOND,
         reserved_cpus=sum(one.nano_cpus for one in reserved) / SECOND,
         memory=capacity.memory_bytes,

@@ -17,7 +17,7 @@ from common.clock import Clock
 from common.ids import Ids
 from common.model.base import Model
 from common.model.caller import acting_as
-from common.model.node import Node
+from common.model.node import Availability, Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.model.volume import CopyState
@@ -107,6 +107,7 @@ class Planner:
         simulation.speed_up_updates(changed)
         simulation.run()
         plan = compare(shown(before), shown(simulation.view), {*simulation.services, *changed})
+        warnings += _unfinished_jobs(shown(simulation.view), written)
         return replace(plan, warnings=tuple(warnings))
 
 
@@ -120,6 +121,20 @@ def compare(before: View, after: View, service_ids: Iterable[str]) -> Plan:
     steps.sort(key=lambda step: (step.service, step.slot, step.to_node, step.from_node))
     counts = Counter(step.action for step in steps)
     return Plan(steps=tuple(steps), counts={name: counts[name] for name in ACTIONS})
+
+
+def _unfinished_jobs(view: View, written: Iterable[Event]) -> list[str]:
+    """Name the jobs that keep running on a node that the change drains."""
+    found = {
+        f"{service.spec.name} stays on {_host(view, task)} until its run has ended"
+        for event in written
+        if isinstance(node := event.object, Node) and node.spec.availability is Availability.DRAIN
+        for task in view.find(Task, node_id=node.id)
+        if is_active(task) and task.status.state.on_node
+        if (service := view.get(Service, task.service_id)) is not None
+        if dependencies.runs_to_completion(view, service)
+    }
+    return sorted(found)
 
 
 def _changed(before: View, after: View) -> list[str]:

@@ -22,11 +22,12 @@ from common.model.task import Task, TaskState
 from manager.allocator.allocator import Allocator
 from manager.control.loop import Loop
 from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
+from manager.orchestrator.dependencies import runs_to_completion
 from manager.orchestrator.home_reconciler import HomeReconciler
 from manager.orchestrator.orchestrator import Orchestrator
 from manager.orchestrator.reconcile_state import is_active
 from manager.scheduler.scheduler import Scheduler
-from manager.specs import defaults, extensions
+from manager.specs import defaults
 from manager.store.change import PROVISIONAL, Event
 from manager.store.view import Tx, View
 
@@ -183,15 +184,9 @@ def _next(view: View, task: Task) -> TaskState:
 
 
 def _runs_once(view: View, task: Task) -> bool:
-    """Whether `task` ends by itself although it is no job's, as a migration that others await."""
-    if defaults.restart_rules(task.spec).condition == "any":
-        return False
-    name = task.service_annotations.name.lower()
-    return any(
-        dep.condition == "completed" and name in extensions.candidates(other.spec, dep.name)
-        for other in view.all(Service)
-        for dep in extensions.parse_stored(other.spec).depends_on
-    )
+    """Whether `task` ends by itself, like a migration that others await."""
+    service = view.get(Service, task.service_id)
+    return service is not None and runs_to_completion(view, service)
 
 
 def _with_fast_updates(service: Service, tasks: int) -> Service:

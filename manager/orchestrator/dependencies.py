@@ -108,6 +108,32 @@ def waits(view: View, service: Service) -> Waits:
     return Waits(_text(tasks), _text([*tasks, *updates]), holds_spec)
 
 
+def blockers(view: View, service: Service) -> list[Service]:
+    """Return the services that `service` waits for, directly or through others."""
+    found: dict[str, Service] = {}
+    queue = [service]
+    while queue:
+        spec = queue.pop().spec
+        for dep in extensions.parse_stored(spec).depends_on:
+            other = _find(view, spec, dep.name)
+            if other is not None and other.id not in found and not _is_met(view, other, dep):
+                found[other.id] = other
+                queue.append(other)
+    return list(found.values())
+
+
+def runs_to_completion(view: View, service: Service) -> bool:
+    """Whether `service` is a job, or a command whose end others await, such as a migration."""
+    if service.spec.mode.is_job:
+        return True
+    name = service.spec.name.lower()
+    return defaults.restart_rules_of(service.spec).condition != "any" and any(
+        dep.condition == "completed" and name in extensions.candidates(other.spec, dep.name)
+        for other in view.all(Service)
+        for dep in extensions.parse_stored(other.spec).depends_on
+    )
+
+
 def _has_passed(view: View, service: Service, dependency: Service) -> bool:
     """Whether the current spec of `service` need not wait for the completion of `dependency`."""
     if update.is_rolling_back(service):

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 
-from common.model.node import Availability, Node, NodeState
+from common.model.node import Node
 from common.model.service import ServiceSpec
 from common.model.task import TaskState
 from manager.orchestrator import restart
@@ -16,6 +16,8 @@ from manager.orchestrator.reconcile_state import (
     is_active,
     must_evict,
 )
+from manager.routes.proxy_service import is_proxy
+from manager.scheduler.nodeset import is_ready, takes_proxy
 from manager.specs import constraint
 from manager.specs.task_dirty import constraints
 from manager.store.store import View
@@ -46,11 +48,8 @@ def fits(spec: ServiceSpec, node: Node) -> bool:
 
 def takes_new(spec: ServiceSpec, node: Node) -> bool:
     """Whether `node` should get a task of `spec` if it has none."""
-    return (
-        node.status.state is NodeState.READY
-        and node.spec.availability is Availability.ACTIVE
-        and fits(spec, node)
-    )
+    is_open = takes_proxy(node) if is_proxy(spec) else is_ready(node)
+    return is_open and fits(spec, node)
 
 
 def close_ineligible(context: ServiceContext, task_plan: TaskPlan) -> None:
@@ -63,7 +62,7 @@ def close_ineligible(context: ServiceContext, task_plan: TaskPlan) -> None:
         node = context.node(task.node_id)
         if node is None:
             task_plan.desire(task, TaskState.REMOVE)
-        elif has_completed(task) or not is_active(task):
+        elif has_completed(task) or not is_active(task) or task.id in context.spared:
             continue
         elif must_evict(context, task_plan, node) or not fits(context.service.spec, node):
             task_plan.desire(task, TaskState.SHUTDOWN)

@@ -7,6 +7,7 @@ One pass makes all of these decisions about a service, because each depends on t
 3. which slots to fill or to empty
 4. the next step of the update
 5. which waiting tasks may start
+6. which tasks of a drained node have a successor, and can stop
 """
 
 import dataclasses
@@ -27,7 +28,7 @@ from common.model.service import Service
 from common.model.task import Task, TaskState
 from manager.control.chunked import STEP, for_each_in_chunks, sorted_by_age
 from manager.control.loop import PlaceTasks, leave_to_scheduler
-from manager.orchestrator import dependencies, restart, update
+from manager.orchestrator import dependencies, handover, restart, update
 from manager.orchestrator.conflicts import check_way_back
 from manager.orchestrator.dependency_index import DependencyIndex
 from manager.orchestrator.global_services import GlobalMode
@@ -381,6 +382,13 @@ def plan(
     `write` stores a changed service, and returns it with its new version number. New tasks contain
     this number.
     """
+    with handover.deferred_stops(context, task_plan, view) as inner:
+        return _plan(inner, task_plan, view, write)
+
+
+def _plan(
+    context: ServiceContext, task_plan: TaskPlan, view: View, write: Callable[[Service], Service]
+) -> Service:
     if context.service.pending_delete:
         for task in task_plan.tasks():
             task_plan.desire(task, TaskState.REMOVE)

@@ -17,6 +17,7 @@ from common.model.service import Service
 from common.model.task import LogDriver, Task, TaskState, TaskStatus
 from manager.allocator.allocations import PENDING_MESSAGE, needs_no_allocation
 from manager.control.chunked import by_age
+from manager.routes.proxy_service import is_proxy
 from manager.specs import defaults, extensions
 from manager.specs.task_dirty import is_dirty
 
@@ -38,6 +39,7 @@ class ServiceContext:
     - `before`: while an update is paused or waits for a migration, the same data with the service
       from before the update; None if that spec cannot be used any more
     - `is_unplaced`: True if an update is in progress, and no task that should run has a node
+    - `spared`: ids of the tasks that stay on a drained node for now (see `handover.py`)
     """
 
     service: Service
@@ -50,6 +52,7 @@ class ServiceContext:
     update_waits_for: str = ""
     before: "ServiceContext | None" = None
     is_unplaced: bool = False
+    spared: frozenset[str] = frozenset()
 
     def after(self, task: Task | None) -> "ServiceContext":
         """Return the context for the next task in the slot of `task`.
@@ -107,8 +110,12 @@ class TaskPlan:
 
     def put(self, task: Task) -> None:
         """Plan to write `task`."""
-        self._tasks[task.id] = task
         self.changed[task.id] = task
+        self.assume(task)
+
+    def assume(self, task: Task) -> None:
+        """Let later steps see `task` like this, without writing it."""
+        self._tasks[task.id] = task
         if self._slots is not None:
             self._put_in_slot(self._slots, task)
 
@@ -238,7 +245,7 @@ def must_evict(context: ServiceContext, task_plan: TaskPlan, node: Node | None) 
     If `node` is down but not drained, its tasks stay until the end of the service's `loss_grace`.
     Another pass is requested for this time.
     """
-    if not node_is_drained(node):
+    if not node_is_drained(node) or (is_proxy(context.service.spec) and not node_is_down(node)):
         return False
     end = eviction_time(context, node)
     if end is None or (node is not None and node.spec.availability is Availability.DRAIN):

@@ -95,7 +95,7 @@ def task_is_leaving(context: ServiceContext, task_plan: TaskPlan, task: Task) ->
     """
     if task.status.state is TaskState.ORPHANED:
         return True
-    if not task.node_id or is_unassigned(task):
+    if not task.node_id or is_unassigned(task) or task.id in context.spared:
         return False
     return must_evict(context, task_plan, context.node(task.node_id))
 

@@ -24,7 +24,6 @@ from manager.orchestrator.reconcile_state import (
     TaskPlan,
     fill_slot,
     key_of,
-    node_is_down,
     node_is_drained,
 )
 from manager.specs import defaults
@@ -233,7 +232,7 @@ def moves(context: ServiceContext, slot: Slot) -> bool:
     if (
         task.leaving
         or task.waits_for
-        or (task.node_id and node_is_down(context.node(task.node_id)))
+        or (task.node_id and node_is_drained(context.node(task.node_id)))
     ):
         return True
     return update.is_under_way(context.service) and update.is_engaged(context, slot)
@@ -244,8 +243,7 @@ def _rests(context: ServiceContext, slot: Slot) -> bool:
     if moves(context, slot) or not slot.active:
         return False
     (task,) = slot.active
-    is_new = task.spec_version is not None and task.spec_version == context.service.spec_version
-    return is_new and not (task.node_id and node_is_drained(context.node(task.node_id)))
+    return task.spec_version is not None and task.spec_version == context.service.spec_version
 
 
 def refill(context: ServiceContext, task_plan: TaskPlan) -> None:

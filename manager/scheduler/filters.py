@@ -12,13 +12,14 @@ import msgspec
 
 from common.docker.image_reference import is_shared
 from common.errors import Invalid
+from common.model import routes
 from common.model.node import Node
 from common.model.task import Platform, Task
 from common.releases import is_older
 from manager.scheduler.affinity import Rule, zone_of
 from manager.scheduler.lacking_resources import lacking
 from manager.scheduler.nodeinfo import NodeInfo
-from manager.scheduler.nodeset import NodeSet, is_ready
+from manager.scheduler.nodeset import NodeSet, is_ready, takes_proxy
 from manager.scheduler.task_demand import TaskResources
 from manager.specs import constraint
 from manager.specs.cluster_volumes import mounts
@@ -76,8 +77,9 @@ def filters(
 
     The placement `rules` are checked last.
     """
+    is_open = takes_proxy if routes.is_proxy(task) else is_ready
     made = (
-        Filter(Need.READY, lambda info, node: is_ready(node), "{} not available for new tasks"),
+        Filter(Need.READY, lambda info, node: is_open(node), "{} not available for new tasks"),
         # First what stopping another task cannot change, so that an update does not try that.
         _plugins(task),
         _rights(task),

@@ -39,6 +39,11 @@ def is_ready(node: Node) -> bool:
     return node.status.state is _READY and node.spec.availability is _ACTIVE
 
 
+def takes_proxy(node: Node) -> bool:
+    """Whether `node` accepts a proxy. A drained node does, because DNS records still lead there."""
+    return node.status.state is _READY and node.spec.availability is not Availability.PAUSE
+
+
 def _labels(node: Node) -> tuple[dict[str, str], dict[str, str]]:
     return node.spec.labels, node.description.engine.labels
 

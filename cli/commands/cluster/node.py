@@ -134,7 +134,7 @@ def update(
 
 
 @node.command()
-@click.option("--wait", is_flag=True, help="Wait until the node has no tasks left.")
+@click.option("--wait", is_flag=True, help="Wait until the tasks run on other nodes.")
 @click.option(
     "--timeout",
     type=DURATION,
@@ -146,6 +146,9 @@ def update(
 @pass_client
 def drain(client: Client, wait: bool, timeout: int | None, dry_run: str | None, ref: str) -> None:
     """Move the tasks of NODE to other nodes, and place none on it.
+
+    A task that may run twice stops once its successor runs. Running jobs finish first. The proxy
+    stays, so routes keep answering at NODE.
 
     Volumes stay on NODE. Warnings name the services that will wait for them, or start without them.
     """

@@ -1,7 +1,8 @@
-"""Shows which tasks are still on a node, for `node drain --wait`."""
+"""Follows the tasks of a node and their successors, for `node drain --wait`."""
 
 from __future__ import annotations
 
+import datetime as dt
 import time
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
@@ -11,12 +12,17 @@ from cli.daemon.errors import ApiError, CliError
 from cli.output import format as fmt
 from cli.output.progress.live_line import LiveLine
 from cli.output.progress.manager_wait import ManagerWait
+from common import patience
+from common.model import port_wait, routes
 
 if TYPE_CHECKING:
     from cli.daemon.answers import Task
 
 POLL_S = 0.2
 GONE = ("complete", "shutdown", "failed", "rejected", "remove", "orphaned")
+_STOPPED = ("shutdown", "remove")  # desired states
+
+Slot = tuple[str, int]  # id of a service, and the number of one of its slots
 
 
 class DrainTimeout(CliError):
@@ -31,7 +37,7 @@ def wait_drained(
     pause: Callable[[float], None] = time.sleep,
     waiting: Iterable[str] = (),
 ) -> None:
-    """Wait until no task is left on the node, and show the progress.
+    """Wait until the tasks have left the node and their successors run, and show the progress.
 
     `waiting` has the services that will wait according to the plan, which may not show yet.
     Raises DrainTimeout, or another CliError.
@@ -39,42 +45,94 @@ def wait_drained(
     show = LiveLine()
     deadline = None if timeout_s is None else clock() + timeout_s
     most, managers = 0, ManagerWait(clock)
+    successors, is_done = _Successors(client), False
     while True:
-        left = _left(client, node_id, managers)
+        left: list[Task] | None = None
+        try:
+            tasks: list[Task] = client.get("/tasks", filters={"node": [node_id]})
+            tasks = [task for task in tasks if not _is_proxy(task)]
+            successors.refresh(tasks)
+            left = _left(client, node_id, tasks)
+        except ApiError as error:
+            managers.check(error)
         if left is not None:
+            managers.answered()
             most = max(most, len(left))
-            if not left:
-                names = sorted({*waiting, *_waiting(client, node_id)})
+            is_done, was_done = not left and not successors.starting, is_done
+            # A task stops waiting only a moment after the service that it depends on runs.
+            if is_done and (was_done or not successors.waiting):
+                names = sorted({*waiting, *_services(client, successors.waiting)})
                 verb = "waits" if len(names) == 1 else "wait"
                 but = f", but {fmt.listed(names)} {verb}; see: shoal why" if names else ""
                 show.end(fmt.printable(f"{most} of {most} tasks have left: drained{but}"))
                 return
-            show.line(f"{most - len(left)} of {most} tasks have left: {_what(left)}")
-        if deadline is not None and clock() >= deadline:
+            if doing := _what(left, successors):
+                show.line(f"{most - len(left)} of {most} tasks have left: {doing}")
+        if deadline is not None and (left is None or not is_done) and clock() >= deadline:
             show.end()
             what = (
                 "no manager answers"
                 if left is None
                 else f"the node still has {fmt.counted(len(left), 'task')}"
+                if left
+                else f"still starting: {_names(successors.starting)}"
             )
             raise DrainTimeout(f"{what} after {timeout_s:g} s; the drain continues")
         pause(POLL_S)
 
 
-def _left(client: Client, node_id: str, managers: ManagerWait) -> list[Task] | None:
-    """Return the tasks that are still on the node, or None if no manager can answer now.
+class _Successors:
+    """The tasks that take over the slots of a node, as far as they do not run yet."""
 
-    Raises CliError, also if the node is down, or no manager has answered for a long time.
-    """
-    try:
-        tasks: list[Task] = client.get("/tasks", filters={"node": [node_id]})
-        left = [task for task in tasks if task["Status"]["State"] not in GONE]
-        is_down = left and client.get(f"/nodes/{node_id}")["Status"]["State"] == "down"
-    except ApiError as error:
-        managers.check(error)
-        return None
-    managers.answered()
-    if is_down:
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._failed: dict[Slot, set[str]] = {}  # the managers keep only a few ended tasks
+        self._slots: set[Slot] = set()
+        self.starting: list[Task] = []
+        self.waiting: list[Task] = []  # for a node, or for another service
+
+    def refresh(self, own: list[Task]) -> None:
+        """`own` are the tasks of the node. Raises CliError if a successor cannot start."""
+        last = {_slot(task): task for task in sorted(own, key=_age) if task.get("Slot")}
+        later: dict[Slot, list[Task]] = {slot: [] for slot in last}
+        for task in sorted(self._client.get("/tasks") if last else (), key=_age):
+            if (old := last.get(_slot(task))) is not None and _age(task) > _age(old):
+                later[_slot(task)].append(task)
+        # A slot that has been through other nodes since left this one long ago.
+        self._slots |= {slot for slot in last if len(later[slot]) <= 1 or not _is_gone(last[slot])}
+        self.starting, self.waiting = [], []
+        for slot in self._slots:
+            tasks = later.get(slot)
+            if not tasks or tasks[-1]["Status"]["State"] in ("running", "complete"):
+                continue
+            newest = tasks[-1]
+            if "JobIteration" not in newest:  # a job's failure is its own result
+                self._check(slot, tasks)
+            if newest["DesiredState"] not in _STOPPED:
+                is_blocked = not newest.get("NodeID") and newest["Status"].get("Err")
+                (self.waiting if is_blocked else self.starting).append(newest)
+
+    def _check(self, slot: Slot, tasks: list[Task]) -> None:
+        failed = [task for task in tasks if task["Status"]["State"] in ("failed", "rejected")]
+        seen = self._failed.setdefault(slot, set())
+        seen.update(task["ID"] for task in failed)
+        newest = tasks[-1]
+        if newest["Status"].get("Message") == port_wait.OVERDUE:
+            cause = newest
+        elif failed and (len(seen) >= patience.ATTEMPTS or newest["DesiredState"] == "shutdown"):
+            cause = failed[-1]
+        else:
+            return
+        raise CliError(
+            f"{_names([cause])} does not start on another node: {cause['Status'].get('Err', '')}; "
+            "the drain continues; see: shoal why"
+        )
+
+
+def _left(client: Client, node_id: str, tasks: list[Task]) -> list[Task]:
+    """Return those of the node's `tasks` that are still there. Raises CliError if it is down."""
+    left = [task for task in tasks if not _is_gone(task)]
+    if left and client.get(f"/nodes/{node_id}")["Status"]["State"] == "down":
         raise CliError(
             f"the node is down, so {fmt.counted(len(left), 'task')} may still run there; it stays "
             "drained, and stops its tasks when it returns; see: shoal why"
@@ -82,21 +140,37 @@ def _left(client: Client, node_id: str, managers: ManagerWait) -> list[Task] | N
     return left
 
 
-def _waiting(client: Client, node_id: str) -> set[str]:
-    """Return the services that had tasks on the node, and have one that no other node takes."""
-    had = {task.get("ServiceID") for task in client.get("/tasks", filters={"node": [node_id]})}
-    wanted: list[Task] = client.get("/tasks", filters={"desired-state": ["running", "ready"]})
-    ids = {
-        task["ServiceID"]
-        for task in wanted
-        if task["Status"]["State"] == "pending" and task["Status"].get("Err")
-        if task["ServiceID"] in had
-    }
+def _is_gone(task: Task) -> bool:
+    return task["Status"]["State"] in GONE
+
+
+def _is_proxy(task: Task) -> bool:
+    return task.get("Name", "").startswith(f"{routes.PROXY}.") and not task.get("Slot")
+
+
+def _slot(task: Task) -> Slot:
+    return task.get("ServiceID", ""), task.get("Slot", 0)
+
+
+def _age(task: Task) -> dt.datetime:
+    return dt.datetime.fromisoformat(task["CreatedAt"])
+
+
+def _services(client: Client, tasks: list[Task]) -> set[str]:
+    ids = {task["ServiceID"] for task in tasks}
     services = client.get("/services") if ids else ()
     return {service["Spec"]["Name"] for service in services if service["ID"] in ids}
 
 
-def _what(left: list[Task]) -> str:
-    names = sorted(task.get("Name", "").rpartition(".")[0] or task["ID"] for task in left)
-    stopping = sum(task["DesiredState"] in ("shutdown", "remove") for task in left)
-    return f"{stopping} stopping; {fmt.listed(names, 3)}"
+def _names(tasks: list[Task]) -> str:
+    names = (task.get("Name", "").rpartition(".")[0] or task["ID"] for task in tasks)
+    return fmt.listed(sorted(names), 3)
+
+
+def _what(left: list[Task], successors: _Successors) -> str:
+    groups = {
+        "starting elsewhere": successors.starting,
+        "still running": [task for task in left if task["DesiredState"] not in _STOPPED],
+        "stopping": [task for task in left if task["DesiredState"] in _STOPPED],
+    }
+    return "; ".join(f"{_names(tasks)} {doing}" for doing, tasks in groups.items() if tasks)

@@ -63,6 +63,7 @@ def warn_of(plan: Plan) -> set[str]:
 
     Return the services that will wait.
     """
+    fmt.show_warnings(plan)
     steps = [step for step in plan["Steps"] if step.get("Reason")]
     lines = list(dict.fromkeys(f"{step['Service']}: {_outlook(step)}" for step in steps))
     for line in lines[:STEPS_SHOWN]:

@@ -20,8 +20,6 @@ class _Node:
     def get(self, path: str, **query: Any) -> Any:
         if path == "/nodes/n1":
             return {"Status": {"State": self._state}}
-        if "desired-state" in query["filters"]:
-            return []
         assert (path, query["filters"]) == ("/tasks", {"node": ["n1"]})
         count = self._left.pop(0) if len(self._left) > 1 else self._left[0]
         gone = {"ID": "old", "DesiredState": "shutdown", "Status": {"State": "shutdown"}}
@@ -34,14 +32,14 @@ class _Node:
             }
             for i in range(count)
         ]
-        return [gone, *there]
+        return [task | {"CreatedAt": "2026-01-01"} for task in (gone, *there)]
 
 
 def test_drain_shows_progress_until_all_tasks_have_left(capsys: pytest.CaptureFixture[str]) -> None:
     wait_drained(_Node(2, 2, 1, 0), "n1", None, pause=lambda _: None)  # type: ignore[arg-type]
     assert capsys.readouterr().out.splitlines() == [
-        "0 of 2 tasks have left: 2 stopping; web.0, web.1",
-        "1 of 2 tasks have left: 1 stopping; web.0",
+        "0 of 2 tasks have left: web.0, web.1 stopping",
+        "1 of 2 tasks have left: web.0 stopping",
         "2 of 2 tasks have left: drained",
     ]
 
@@ -85,15 +83,27 @@ STEPS = [
 COPIES = [{"Name": "data", "State": "home", "Services": ["db"]}]
 
 
+def db_task(day: int, state: str, error: str = "") -> dict[str, Any]:
+    return {
+        "ID": f"t{day}",
+        "Name": f"db.1.t{day}",
+        "ServiceID": "d",
+        "Slot": 1,
+        "CreatedAt": f"2026-01-0{day}T00:00:00Z",
+        "DesiredState": "shutdown" if state in ("shutdown", "failed") else "running",
+        "Status": {"State": state, "Err": error},
+    }
+
+
 def run(patch: pytest.MonkeyPatch, *words: str, **other: Any) -> tuple[Result, list[str]]:
     """Run a command against a daemon that answers as `other` says. Return its changes, too."""
-    task = {"ServiceID": "d", "Status": {"State": "shutdown"}}
+    task = db_task(1, "shutdown")
     answers = {
         "m3": {"ID": "n3", "Version": {"Index": 1}, "Spec": {}, "Description": {"Hostname": "m3"}},
         "update": {"Steps": STEPS},
         "volumes": {"Volumes": COPIES},
         "tasks": [task],
-        "wanted": [task | {"Status": {"State": "pending", "Err": WAITS}}],
+        "wanted": [db_task(2, "pending", WAITS)],
         "services": [{"ID": "d", "Spec": {"Name": "db"}}],
         "info": {"Swarm": {"LocalNodeState": "active"}},
         "version": {"Platform": {"Name": "Shoal"}},
@@ -103,11 +113,11 @@ def run(patch: pytest.MonkeyPatch, *words: str, **other: Any) -> tuple[Result, l
     def call(_: Client, method: str, path: str, *, query: Any, **__: Any) -> Any:
         if method != "GET" and not query.get("dryRun"):
             return changes.append(path)
-        is_wanted = "desired-state" in (query.get("filters") or ())
+        is_wanted = path == "/tasks" and not query.get("filters")
         found = answers["wanted" if is_wanted else path.rpartition("/")[2]]
         if isinstance(found, Exception):
             raise found
-        return found
+        return found() if callable(found) else found
 
     patch.setattr(Client, "call", call)
     return CliRunner().invoke(shoal, ["-H", "unix:///none", *words]), changes
@@ -163,3 +173,26 @@ def test_a_drain_does_not_wait_for_a_node_that_is_down() -> None:
     with pytest.raises(CliError, match="the node is down, so 2 tasks may still run there"):
         wait_drained(_Node(2, state="down"), "n1", 0)  # type: ignore[arg-type]
     wait_drained(_Node(0, state="down"), "n1", 0)  # type: ignore[arg-type]
+
+
+def test_a_drain_waits_for_successors_but_not_for_the_proxy(monkeypatch) -> None:
+    proxy = db_task(1, "running") | {"Name": "shoal-proxy.n3.t", "Slot": 0}
+    states = iter(["starting", "running"])
+    result, _ = run(
+        monkeypatch,
+        *("node", "drain", "--wait", "m3"),
+        update={"Steps": []},
+        tasks=[db_task(1, "shutdown"), proxy],
+        wanted=lambda: [db_task(2, next(states))],
+    )
+    ends = [line.rpartition(": ")[2] for line in result.stdout.splitlines()]
+    assert ends == ["m3", "db.1 starting elsewhere", "drained"]
+
+
+def test_a_drain_fails_if_successors_keep_failing(monkeypatch) -> None:
+    later = [*(db_task(day, "failed", "exit 3") for day in (2, 3, 4)), db_task(5, "ready")]
+    result, _ = run(
+        monkeypatch, "node", "drain", "--wait", "m3", tasks=[db_task(1, "running")], wanted=later
+    )
+    assert result.exit_code == 1
+    assert "db.1 does not start on another node: exit 3" in str(result.exception)

@@ -218,7 +218,9 @@ async def test_more_completions_do_not_reopen_earlier_runs(world: World) -> None
 
 
 @pytest.mark.parametrize("loss", [{"state": NodeState.DOWN}, {"availability": Availability.DRAIN}])
-async def test_an_overlapped_run_moves_off_a_lost_node(world: World, loss: dict[str, Any]) -> None:
+async def test_an_overlapped_run_leaves_only_a_lost_node(
+    world: World, loss: dict[str, Any]
+) -> None:
     world.agents.works_s = 150
     await job(world, overlap="allow", history="9", total=1)
     await asyncio.sleep(1.5 * MINUTE)
@@ -227,7 +229,7 @@ async def test_an_overlapped_run_moves_off_a_lost_node(world: World, loss: dict[
     await world.node(first.node_id, **loss)
     await asyncio.sleep(5 * MINUTE)
     [done] = [t for t in world.tasks() if has_completed(t) and not t.job_iteration.index]
-    assert done.node_id != first.node_id
+    assert (done.node_id != first.node_id) == ("state" in loss)
 
 
 async def test_more_completions_wait_for_the_next_run(world: World) -> None:

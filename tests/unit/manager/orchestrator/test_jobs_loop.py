@@ -147,7 +147,7 @@ async def test_a_new_leader_completes_a_running_job(world: World) -> None:
 
 
 async def test_a_global_job_runs_once_on_each_eligible_node(world: World) -> None:
-    """Nodes that join later get a task, too. On a drained node, the task stops."""
+    """Nodes that join later get a task, too. On a drained node, a running task finishes."""
     await world.node("n1", availability=Availability.DRAIN)
     await world.node("n2", labels={"gpu": "no"})
     job = await create(world, GLOBAL, constraints=["node.labels.gpu!=no"])
@@ -161,8 +161,8 @@ async def test_a_global_job_runs_once_on_each_eligible_node(world: World) -> Non
         "n1 has one",
     )
     await world.node("n1", availability=Availability.DRAIN)
-    tasks = await done(world, job, 2)
-    assert {task.node_id for task in tasks if has_completed(task)} == {"n3", "n4"}
+    tasks = await done(world, job, 3)
+    assert {task.node_id for task in tasks if has_completed(task)} == {"n1", "n3", "n4"}
     await asyncio.sleep(30)
     assert len(world.tasks()) == 3
 

@@ -56,7 +56,7 @@ async def test_a_removed_service_is_deleted_after_its_tasks_have_stopped(world: 
 async def test_tasks_of_a_drained_or_lost_node_are_replaced(
     world: World, availability: Availability | None
 ) -> None:
-    """On a drained node, a task is replaced after it stopped; on a node that is down, at once."""
+    """The successors do not wait until the old tasks have stopped."""
     web = await world.create(replicas=6)
     await world.all_running(web, 6)
     began = world.now
@@ -67,7 +67,7 @@ async def test_tasks_of_a_drained_or_lost_node_are_replaced(
     await world.all_running(web, 6)
     took = world.now - began
     assert not [task for task in running(world.tasks()) if task.node_id == "n1"]
-    assert took < 0.3 if availability is None else 0.4 < took < 1.0
+    assert took < 0.3
 
 
 async def test_paused_and_unknown_nodes_keep_their_tasks(world: World) -> None:

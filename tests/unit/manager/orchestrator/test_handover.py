@@ -1,0 +1,99 @@
+"""Tests the order in which the tasks of a drained node stop, and their successors start."""
+
+import asyncio
+
+import pytest
+
+from common.model.node import Availability, NodeState
+from common.model.service import UpdateConfig
+from common.model.task import RestartPolicy, TaskState
+from tests.support.fake_agents import running
+
+STOP_FIRST = UpdateConfig(order="stop-first")
+
+
+async def create_on_n1(world, name="web", replicas=1, **settings):
+    for id in ("n2", "n3"):
+        await world.node(id, availability=Availability.PAUSE)
+    service = await world.create(name, replicas=replicas, image=f"{name}:1", **settings)
+    await world.all_running(service, replicas)
+    for id in ("n2", "n3"):
+        await world.node(id, availability=Availability.ACTIVE)
+    world.agents.starts_s = 5
+    return service
+
+
+def serving(world, service) -> list[str]:
+    tasks = running(world.tasks(service.id))
+    return [task.node_id for task in tasks if task.desired_state is TaskState.RUNNING]
+
+
+async def drain(world, service, seconds=30) -> int:
+    """Drain n1, and return the lowest number of tasks that served."""
+    await world.node("n1", availability=Availability.DRAIN)
+    counts = []
+    for _ in range(seconds * 4):
+        await asyncio.sleep(0.25)
+        counts.append(len(serving(world, service)))
+    return min(counts)
+
+
+@pytest.mark.parametrize(
+    ("replicas", "update", "fewest"),
+    [(1, None, 1), (60, None, 60), (1, STOP_FIRST, 0), (2, STOP_FIRST, 1), (60, STOP_FIRST, 1)],
+)
+async def test_replicas_serve_while_they_move(full_world, replicas, update, fewest):
+    web = await create_on_n1(full_world, replicas=replicas, update=update)
+    assert await drain(full_world, web) == fewest
+    nodes = serving(full_world, web)
+    assert (len(nodes), "n1" in nodes) == (replicas, False)
+
+
+@pytest.mark.parametrize("attempts", [0, 1])
+async def test_a_task_outlasts_successors_that_fail(full_world, attempts):
+    web = await create_on_n1(full_world, restart=RestartPolicy(max_attempts=attempts))
+    full_world.agents.fails["web:1"] = TaskState.FAILED
+    assert await drain(full_world, web, 90) == 1
+    await full_world.update(web, image="web:2")
+    await full_world.all_running(web, 1, "web:2")
+
+
+@pytest.mark.parametrize("update", [None, STOP_FIRST])
+async def test_a_drain_ends_if_no_node_is_left(full_world, update):
+    db = await create_on_n1(full_world, "db", replicas=2, update=update)
+    web = await create_on_n1(full_world, labels={"shoal.depends_on": "db:healthy"})
+    for id in ("n2", "n3"):
+        await full_world.node(id, state=NodeState.DOWN)
+    await drain(full_world, web, 5)
+    assert serving(full_world, web) == serving(full_world, db) == []
+
+
+async def test_a_task_serves_while_its_successor_waits_for_a_dependency(full_world):
+    await create_on_n1(full_world, "db", update=STOP_FIRST)
+    web = await create_on_n1(full_world, labels={"shoal.depends_on": "db:healthy"})
+    assert await drain(full_world, web) == 1
+    assert "n1" not in serving(full_world, web)
+
+
+async def test_a_node_that_is_activated_in_time_keeps_its_task(full_world):
+    web = await create_on_n1(full_world)
+    await drain(full_world, web, 2)
+    await full_world.node("n1", availability=Availability.ACTIVE)
+    await asyncio.sleep(30)
+    assert serving(full_world, web) == ["n1"]
+
+
+async def test_a_new_leader_completes_the_handover(full_world):
+    web = await create_on_n1(full_world)
+    await drain(full_world, web, 2)
+    await full_world.leader.kill()
+    full_world.leader.start()
+    await full_world.all_running(web, 1)
+    assert len(full_world.tasks(web.id)) == 2
+
+
+async def test_a_migration_is_not_interrupted(full_world):
+    migrate = await create_on_n1(full_world, "migrate", restart=RestartPolicy(condition="none"))
+    await full_world.create(labels={"shoal.depends_on": "migrate:completed"})
+    assert await drain(full_world, migrate) == 1
+    assert len(full_world.tasks(migrate.id)) == 1
