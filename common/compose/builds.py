@@ -19,14 +19,15 @@ _REFUSED = {
     "dockerfile_inline": "put the text into a file",
     "labels": _IN_DOCKERFILE,
     "additional_contexts": "use stages of the Dockerfile",
-    "cache_from": "remove it; the deployed image is used as a cache",
     "pull": "run `shoal pull` for the base image, and deploy with --rebuild",
-} | dict.fromkeys(
-    ("cache_to", "no_cache", "network", "extra_hosts", "shm_size", "ulimits", "tags"), _BY_HAND
-)
-_REFUSED |= dict.fromkeys(
-    ("privileged", "entitlements", "isolation", "provenance", "sbom"), "remove it"
-)
+} | dict.fromkeys(("no_cache", "network", "extra_hosts", "shm_size", "ulimits"), _BY_HAND)
+_REFUSED |= dict.fromkeys(("privileged", "entitlements", "isolation"), "remove it")
+# These do not change what is in the image.
+_LEFT_OUT = {
+    **dict.fromkeys(("cache_from", "cache_to"), "the deployed image is used as a cache"),
+    **dict.fromkeys(("provenance", "sbom"), "images have no attestations"),
+    "tags": "the cluster names the image",
+}
 
 
 class Build(msgspec.Struct, frozen=True, kw_only=True):
@@ -71,6 +72,7 @@ def why_pulled(
     values = {key: service.raw(key) for key in ("build", "platform")}
     trial = Section(values, service.keys, Problems())
     build = read(trial, variables, secrets)
+    trial.section("build").refuse(_LEFT_OUT)  # such images are built elsewhere
     try:
         trial.problems.check()
     except Invalid:
@@ -115,6 +117,7 @@ def read(service: Section, variables: Mapping[str, str], secrets: Mapping[str, b
     """
     section = service.section("build")
     section.refuse(_REFUSED)
+    section.leave_out(_LEFT_OUT, is_harmless=True)
     section.raw("secrets")
     context, dockerfile = section.text("context"), section.text("dockerfile")
     if not context and isinstance(service.raw("build"), dict):

@@ -85,19 +85,21 @@ def _privileges(section: Section) -> Spec:
         name, _, value = option.replace(":", "=", 1).partition("=")
         if name == "no-new-privileges" and value in ("", "true", "false"):
             found = {} if value == "false" else {"NoNewPrivileges": True}
+        elif name == "label":
+            section.detail("security_opt", f"{option} {_SELINUX}")
         else:
             section.note("security_opt", f"{option} is left out: tasks have the usual protection")
     if found:
         why = "no-new-privileges applies, as with compose; `docker stack deploy` would leave it out"
-        section.note("security_opt", why)
+        section.detail("security_opt", why)
     return found
 
 
 def _note_empty_commands(section: Section) -> None:
     """Add a note for an empty command, with which Compose clears that of the image."""
-    if section.raw("entrypoint") in ("", []):
+    if section.raw("entrypoint") in ("", []) and not section.raw("command"):
         section.note(
-            "entrypoint", 'is empty, so that of the image is used; to clear it, write [""]'
+            "entrypoint", "is empty, so that of the image is used; to clear it, set command:"
         )
     if section.raw("command") in ("", []) and not section.raw("entrypoint"):
         section.note(
@@ -213,7 +215,7 @@ def _short_mount(section: Section, keys: Keys, text: str) -> Spec:
         elif word in _PROPAGATION:
             mount.setdefault("BindOptions", {})["Propagation"] = word
         elif word in ("z", "Z"):
-            section.problems.note(keys, f"{word} {_SELINUX}")
+            section.problems.detail(keys, f"{word} {_SELINUX}")
         elif word not in _HINTS:
             why = "is left out, as with docker: use ro, rw or nocopy"
             section.problems.note(keys, f"{word!r} {why}")
@@ -224,7 +226,7 @@ def _long_mount(section: Section) -> Spec:
     kind = section.choice("type", ("volume", "bind", "tmpfs", "cluster")) or "volume"
     bind, volume, tmpfs = (section.section(name) for name in ("bind", "volume", "tmpfs"))
     if bind.has_value("selinux"):
-        bind.note("selinux", _SELINUX)
+        bind.detail("selinux", _SELINUX)
     recursive = bind.choice("recursive", ("enabled", "disabled"))
     mode = tmpfs.mode("mode")
     section.choice("consistency", _HINTS)

@@ -1,5 +1,6 @@
 """Reads the published ports of a service in a compose file, in the short and the long syntax."""
 
+import ipaddress
 from typing import Any
 
 from common.compose.document import Filled
@@ -7,6 +8,7 @@ from common.compose.problems import Keys, Problems
 from common.compose.section import Section
 from common.docker import docker_values
 from common.errors import Invalid
+from common.model import extension_labels
 
 Port = dict[str, Any]  # a port in the form of Docker's API
 Identity = tuple[str, int, int, str]  # address, published port, target port, protocol
@@ -29,7 +31,30 @@ def ports(section: Section) -> list[Port]:
             why = "a service can publish about 7,500 ports, and a range counts in full"
             section.problems.add(keys, f"{why}; use a smaller range, or network_mode: host")
             return []
-    return list(found.values())
+    return _at_addresses(section, list(found.values()))
+
+
+def _at_addresses(section: Section, found: list[Port]) -> list[Port]:
+    """Return `found` without IPv6 twins of IPv4 ports, and add notes about single addresses."""
+    on_ipv4 = {_identity(port)[1:] for port in found if ":" not in port.get("HostIp", "")}
+    kept = []
+    for port in found:
+        address = port.get("HostIp", "")
+        if ":" in address and _identity(port)[1:] in on_ipv4:
+            section.note("ports", f"{address} is left out: a single address has to be of IPv4")
+            continue
+        kept.append(port)
+        if address.startswith("127."):
+            why = "is that of the task's node, where an update first stops the old task"
+            is_routed = extension_labels.ROUTE in section.section("deploy").table("labels")
+            if is_routed:
+                section.note("ports", f"{address} {why}; the route needs no published port")
+            else:
+                section.detail("ports", f"{address} {why}")
+        elif address and "placement" not in section.section("deploy"):
+            line = "deploy: {placement: {constraints: [node.hostname == NAME]}}"
+            section.note("ports", f"the task has to run on the node with {address}; write {line}")
+    return kept
 
 
 def merged(old: list[Any], new: list[Any]) -> list[Any]:
@@ -56,10 +81,29 @@ def _read(item: Any, keys: Keys, problems: Problems) -> list[Port]:
         problems.add(keys, f"{why}, ${{{name}:-8080}}")
         return []
     try:
-        return docker_values.published(str(item))
+        return _short_ports(str(item))
     except Invalid as error:
         problems.add(keys, str(error))
         return []
+
+
+def _short_ports(text: str) -> list[Port]:
+    """Read [[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]. Raises Invalid."""
+    address, *numbers = text.rsplit(":", 2)
+    if len(numbers) < 2 or docker_values.means_all(address):
+        return docker_values.published(text)
+    try:
+        ipaddress.ip_address(address.strip("[]"))
+    except ValueError:
+        raise docker_values.bad_port(text, f"{address!r} is not an IP address") from None
+    return [port | _listen_at(address) for port in docker_values.published(":".join(numbers))]
+
+
+def _listen_at(address: str) -> Port:
+    """The routing mesh listens on all addresses, so a single one implies the mode host."""
+    if docker_values.means_all(address):
+        return {}
+    return {"PublishMode": "host", "HostIp": address.strip("[]")}
 
 
 def _long_port(section: Section) -> Port:
@@ -70,7 +114,7 @@ def _long_port(section: Section) -> Port:
         "PublishedPort": section.number("published"),
         "Protocol": section.choice_as_docker("protocol", ("tcp", "udp", "sctp")) or "tcp",
         "PublishMode": section.choice_as_docker("mode", ("ingress", "host")) or "ingress",
-        "HostIp": "" if docker_values.means_all(address) else address,
+        **_listen_at(address),
     }
     section.raw("app_protocol")  # known, but not used: it only describes the port for people
     if found["TargetPort"] is None:
@@ -94,4 +138,4 @@ def _written(port: Port) -> dict[str, str]:
         "target": str(port["TargetPort"]),
         "published": str(port["PublishedPort"]),
         "protocol": port["Protocol"],
-    }
+    } | ({"host_ip": port["HostIp"]} if "HostIp" in port else {})

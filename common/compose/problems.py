@@ -14,6 +14,7 @@ class Problems:
 
     def __init__(self) -> None:
         self.notes: dict[str, None] = {}  # used as an ordered set
+        self.details: set[str] = set()  # the notes that need no action
         self._lines: dict[str, None] = {}
         self._places: list[tuple[str, Mapping[Keys, int]]] = []
 
@@ -32,7 +33,12 @@ class Problems:
 
     def note(self, keys: Keys, text: str) -> None:
         """Add a note: the file can be deployed, but may not do what its author expects."""
-        self.notes[f"{path(keys)}: {text}" if keys else text] = None
+        self.notes[_with_path(keys, text)] = None
+
+    def detail(self, keys: Keys, text: str) -> None:
+        """Add a note that needs no action, and so is only shown on request."""
+        self.note(keys, text)
+        self.details.add(_with_path(keys, text))
 
     def check(self) -> None:
         """Raise Invalid if there are problems. Its message has the first SHOWN_MAX of them."""
@@ -53,6 +59,10 @@ class Problems:
                     return f"{file}:{lines[keys]}"
             keys = keys[:-1]
         return self._places[-1][0] if self._places else "compose file"
+
+
+def _with_path(keys: Keys, text: str) -> str:
+    return f"{path(keys)}: {text}" if keys else text
 
 
 def path(keys: Keys) -> str:

@@ -6,6 +6,7 @@ environment, and a function that reads files, so this module itself does no I/O.
 
 import functools
 import os.path
+import shlex
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
@@ -16,6 +17,7 @@ from common.compose import document, env_files, merging
 from common.compose.decode_text import ReadFile, read_text
 from common.compose.document import Filled
 from common.compose.merging import Tree
+from common.compose.names import without_dots
 from common.compose.paths import Directory
 from common.compose.problems import Keys, Problems
 from common.compose.section import Section
@@ -40,6 +42,7 @@ class Project(msgspec.Struct, frozen=True):
     directory: Path  # in messages, the paths of files in this directory are relative to it
     name: str  # name of the stack; "" if it has none
     included: Mapping[Keys, Mapping[str, str]]  # variables of the objects from included files
+    override_note: str = ""  # how to read the override file that Compose would have read
 
     def variables(self, section: Section) -> Mapping[str, str]:
         """Return the variables that a service, secret or config can use."""
@@ -84,10 +87,12 @@ def load(request: Request, outside: Mapping[str, str], read_file: ReadFile) -> P
     problems = Problems()
     read_file = functools.cache(read_file)  # a pipe, such as /dev/stdin, can be read only once
     reader = _Files(read_file, request, problems)
-    environment, files = outside, request.files
+    environment, files, override_note = outside, request.files, ""
     if not files:  # .env can set COMPOSE_FILE
         environment = _variables(reader, request, request.directory, outside)
         files = _chosen(reader, request.directory, environment, problems)
+        if not environment.get("COMPOSE_FILE"):
+            override_note = _override_note(reader, files[0], request.directory)
     files = tuple(file if file == STDIN else _absolute(request.directory, file) for file in files)
     directory = request.directory if files[0] == STDIN else files[0].parent
     if request.files or directory != request.directory:
@@ -97,13 +102,14 @@ def load(request: Request, outside: Mapping[str, str], read_file: ReadFile) -> P
     loader.environment |= {_NAME: name} if name else {}
     trees = [tree for file in files for tree in loader.whole(file, directory)]
     return Project(
-        tree=merging.with_contexts(merging.joined(trees), directory),
+        tree=without_dots(merging.with_contexts(merging.joined(trees), directory)),
         environment=loader.environment,
         problems=problems,
         read_file=read_file,
         directory=request.directory,
         name=name,
         included=reader.included,
+        override_note=override_note,
     )
 
 
@@ -124,6 +130,15 @@ def _chosen(
                 problems.note((), f"the compose file is {path}")
             return (path,)
     raise Invalid(f"there is no {USUAL_NAMES[0]} in {directory}: name the file with -f FILE")
+
+
+def _override_note(reader: "_Files", file: Path, directory: Path) -> str:
+    """Name the override file beside `file`. It is not read unasked, as many are for development."""
+    for name in (file.name, *USUAL_NAMES):
+        if reader.exists(path := file.with_name(name.replace(".", ".override."))):
+            first, second = (shlex.quote(shown(each, directory)) for each in (file, path))
+            return f"{second} is not read; to deploy with it, add: -f {first} -f {second}"
+    return ""
 
 
 def _variables(
@@ -175,7 +190,7 @@ class _Files:
             self._documents[path] = found = document.read(text, name, self._problems)
             if len(found) > 1:
                 why = "are merged; `docker stack deploy` reads the first alone"
-                self._problems.note((), f"{name}: its {len(found)} documents {why}")
+                self._problems.detail((), f"{name}: its {len(found)} documents {why}")
         return self._documents[path]
 
     def count_include(self, path: Path) -> None:

@@ -53,6 +53,10 @@ class Section:
         """Add a note about the value of `name`."""
         self.problems.note((*self.keys, name), text)
 
+    def detail(self, name: str | int, text: str) -> None:
+        """Add a note about the value of `name` that needs no action."""
+        self.problems.detail((*self.keys, name), text)
+
     def text(self, name: str) -> str:
         """Return the text at `name`, or "" if it is missing."""
         value = self.raw(name)
@@ -173,7 +177,7 @@ class Section:
                 self.note(name, f"{key!r} begins or ends with a space, as written; remove it")
             if isinstance(text, Plain) and (other := docker_text(text)) != text:
                 why = f"is {text}, as written; docker would pass {other}: quote it to have it alike"
-                self.problems.note((*self.keys, name, key), why)
+                self.problems.detail((*self.keys, name, key), why)
         return {key: None if text is None else str(text) for key, text in value.items()}
 
     def section(self, name: str) -> "Section":
@@ -211,14 +215,15 @@ class Section:
             if self.has_value(name):
                 self.bad(name, f"is not supported for services: {remedy}")
 
-    def leave_out(self, reasons: Mapping[str, str]) -> None:
+    def leave_out(self, reasons: Mapping[str, str], *, is_harmless: bool = False) -> None:
         """Add a note for each key of this section that is in `reasons` and has a value.
 
         Shoal ignores these keys, as `docker stack deploy` does.
         """
+        report = self.detail if is_harmless else self.note
         for name, reason in reasons.items():
             if self.has_value(name):
-                self.note(name, f"is left out: {reason}")
+                report(name, f"is left out: {reason}")
 
     def report_unknown_keys(self) -> None:
         """Add a problem for each key that no method has read, except extensions (x-…)."""

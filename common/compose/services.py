@@ -22,7 +22,6 @@ _ON_A_NODE = "remove it, or run the container on one node with `shoal run`"
 _PULLED = "a deployment takes the image that the tag names then"
 # Keys that are ignored with a note, as `docker stack deploy` does.
 _LEFT_OUT = {
-    "shm_size": "to have it, mount a tmpfs with a size on /dev/shm, under volumes:",
     "external_links": "put both services on one external network",
     "mac_address": "the cluster gives addresses",
     "domainname": "write the whole name as hostname:",
@@ -32,25 +31,24 @@ _LEFT_OUT = {
     "userns_mode": "the node decides",
     "ipc": "each task has its own",
     "pid": "each task has its own",
+    "cpuset": "to limit the service, write cpus:",
+    "memswap_limit": "to limit the service, write mem_limit:",
+    "oom_kill_disable": "to protect the service, write oom_score_adj:",
+}
+_HARMLESS = {
     "credential_spec": "it is for Windows",
     "pull_refresh_after": _PULLED,
+    "cpu_shares": "all tasks have the same weight",
+    "mem_swappiness": "the node decides",
 }
+_CPU_PERIOD_US = 100_000  # the kernel's default
 _REFUSED = {
     "volumes_from": "name the volume in both services",
     "volume_driver": "write driver: under the volume, in volumes: of the file",
     "label_file": "write the labels as labels:",
-    "cpu_shares": "use deploy.resources.reservations.cpus",
-    "cpu_quota": "use cpus",
-    "cpu_period": "use cpus",
     "cpu_rt_period": _TAKE_OUT,
     "cpu_rt_runtime": _TAKE_OUT,
     "cpu_percent": "use cpus",
-    "cpu_count": "use cpus",
-    "cpuset": "use placement constraints",
-    "mem_swappiness": _TAKE_OUT,
-    "memswap_limit": _TAKE_OUT,
-    "oom_kill_disable": _TAKE_OUT,
-    "runtime": "set the node's default runtime",
     "pre_start": "do it in the image's entrypoint",
     "post_start": "do it in the image's entrypoint",
     "pre_stop": "do it when the process gets its stop signal",
@@ -77,20 +75,19 @@ def service(
     """
     section.refuse(_REFUSED)
     section.leave_out(_LEFT_OUT)
+    section.leave_out(_HARMLESS, is_harmless=True)
+    if section.text("runtime") != "runc":  # Docker's default
+        section.refuse({"runtime": "set the node's default runtime"})
+    section.size("shm_size")  # see translations.py
     section.texts("profiles")
     for key in ("expose", "attach", "develop"):
         section.raw(key)  # mark these keys as known: they need no action here
     # Nodes always pull missing images, so these values need no action.
     if section.text("pull_policy") not in ("", "missing", "if_not_present"):
-        section.note("pull_policy", f"is left out: {_PULLED}")
+        section.detail("pull_policy", f"is left out: {_PULLED}")
     if section.text("container_name"):
         why = "is only an alias on the stack's own networks; for external ones, add it to aliases:"
-        section.note("container_name", why)
-    host = section.text("hostname")
-    aliases = {alias for one in networks for alias in one.get("Aliases", ())}
-    if aliases and host and "{{" not in host and host not in aliases:
-        why = f"other services do not find it as {host}; add that under networks: aliases:"
-        section.note("hostname", why)
+        section.detail("container_name", why)
     deploy = section.section("deploy")
     mode = _mode(deploy, section)
     spec = {
@@ -175,7 +172,7 @@ def _resources(deploy: Section, section: Section) -> Spec:
     found = {
         "Limits": compact(
             {
-                "NanoCPUs": _either(limits.cpus("cpus"), section.cpus("cpus")),
+                "NanoCPUs": _either(limits.cpus("cpus"), _cpu_limit(section)),
                 "MemoryBytes": _either(limits.size("memory"), section.size("mem_limit")),
                 "Pids": _either(limits.number("pids"), section.number("pids_limit")),
             }
@@ -191,6 +188,13 @@ def _resources(deploy: Section, section: Section) -> Spec:
     for part in (limits, reserved, resources):
         part.report_unknown_keys()
     return compact(found)
+
+
+def _cpu_limit(section: Section) -> int | None:
+    """Return the limit of `cpus`, `cpu_quota` or `cpu_count`, in billionths of a CPU."""
+    quota, period = section.number("cpu_quota") or 0, section.number("cpu_period")
+    share = quota * 10**9 // (period or _CPU_PERIOD_US) if quota > 0 else None
+    return _either(section.cpus("cpus"), _either(share, section.cpus("cpu_count")))
 
 
 def _generic(reserved: Section) -> list[Spec]:
@@ -211,6 +215,10 @@ def _generic(reserved: Section) -> list[Spec]:
 
 def _gpus(holder: Section, name: str) -> list[Spec]:
     """Return GPUs as a generic resource, with the number that each task reserves."""
+    one_of_all = "each task reserves one GPU, not all; for more, write count: NUMBER"
+    if holder.raw(name) == "all":
+        holder.note(name, one_of_all)
+        return [generic_resources.counted("gpu", 1)]
     if isinstance(holder.raw(name), str):
         holder.bad(name, "say how many each task should have: [{count: 1}]")
         return []
@@ -222,10 +230,11 @@ def _gpus(holder: Section, name: str) -> list[Spec]:
             one.bad("capabilities", f"{', '.join(kinds)} is not known; use gpu")
         one.refuse({"device_ids": "say how many: count:", "options": "remove it"})
         one.choice("driver", ("nvidia",))
-        count = one.number("count")
-        if count is None:
-            one.bad("count", "say how many each task should have, as in count: 1")
-        wanted += count or 0
+        if one.raw("count") in (None, "all", "-1"):
+            one.note("count", one_of_all)
+            wanted += 1
+        else:
+            wanted += one.number("count") or 0
         one.report_unknown_keys()
     return [generic_resources.counted("gpu", wanted)] if wanted else []
 
@@ -250,7 +259,7 @@ def _restart(deploy: Section, section: Section) -> Spec:
     if plain is not None and "restart_policy" not in deploy:
         if plain["Name"] == "no":
             why = "is no: tasks that end are not replaced, as with compose"
-            section.note("restart", f"{why}; `docker stack deploy` would replace them")
+            section.detail("restart", f"{why}; `docker stack deploy` would replace them")
         found["Condition"] = _RESTART[plain["Name"]]
         found["MaxAttempts"] = plain["MaximumRetryCount"] or None
     return compact(found)
@@ -307,5 +316,5 @@ def environment(
     if given := [name for name, value in values.items() if value == "" and present.get(name)]:
         names = ", ".join(sorted(given))
         why = f"{names}: is empty, as written; `docker stack deploy` passes the value that is set"
-        section.note("environment", f"{why} here. Write the name without = to have that")
+        section.detail("environment", f"{why} here. Write the name without = to have that")
     return [name if value is None else f"{name}={value}" for name, value in sorted(found.items())]

@@ -8,11 +8,13 @@ from common.compose import builds, document, env_files, merging, services
 from common.compose.containers import Spec, compact, mounts
 from common.compose.decode_text import read_text
 from common.compose.document import unset_variable
+from common.compose.names import implied_aliases
 from common.compose.problems import Keys, Problems
 from common.compose.project import Project, active_services, read_env, shown
 from common.compose.section import Section
 from common.compose.start_order import start_order
 from common.compose.subnet_size import shortage
+from common.compose.translations import translate_keys
 from common.compose.typed_keys import is_typed
 from common.errors import Invalid
 from common.model import extension_labels
@@ -26,12 +28,21 @@ _LEFT_OUT = dict.fromkeys(
     "the cluster gives addresses; use the service's name",
 ) | dict.fromkeys(("gw_priority", "priority", "interface_name"), "the cluster decides")
 _SHOWN = 10  # maximum number of variable names in one note
+_BRIDGE_OPTIONS = ("com.docker.network.bridge.", "com.docker.network.enable_ipv6")
+# Leaving these out would open what the file closes.
+_BRIDGE_LIMITS = {
+    "com.docker.network.bridge.host_binding_ipv4": ("0.0.0.0", "write the address in ports:"),
+    "com.docker.network.bridge.enable_icc": ("true", "use separate networks"),
+    "com.docker.network.bridge.enable_ip_masquerade": ("true", "write internal: true"),
+}
 _REMEDY_DRIVER = "services use overlay networks; remove the driver"
 
 
 def stack(project: Project, name: str, profiles: Iterable[str] = ()) -> Spec:
-    """Return the stack `name` of a project. Raises Invalid, which lists the problems."""
-    return with_builds(project, name, profiles)[0]
+    """Return the stack `name`, with containers as under Compose. Raises Invalid."""
+    spec, _ = with_builds(project, name, profiles)
+    translate_keys(spec, project, ("shm_size", "entrypoint", "hostname"))
+    return spec
 
 
 def with_builds(
@@ -47,6 +58,7 @@ def with_builds(
     Services that have both `build` and `image` are built with `build_all`, if their full names are
     in `built`, or as `builds.why_pulled` decides. A service that names the image which another one
     builds has the same build. The spec has `builds.unbuilt` in place of the images to build.
+    `translations.translate` completes it.
     """
     chosen = active_services(project, profiles)
     top = Section(project.tree, (), project.problems)
@@ -99,6 +111,7 @@ class _Stack:
         self._services = Section(chosen | obeyed, ("services",), project.problems)
         # The services of all profiles. Mistakes in what is not deployed are not reported.
         self._unchecked = Section(project.tree, (), Problems()).sections("services")
+        self._aliases = implied_aliases(self._unchecked)
         self._volumes = {
             key: _volume(section, self._real_name(key, section), name)
             for key, section in top.sections("volumes").items()
@@ -196,6 +209,9 @@ class _Stack:
             return str(external.get("name") or key)
         return named or (key if _is_external(section) else f"{self._name}_{key}")
 
+    def _network_name(self, key: str, section: Section) -> str:
+        return self._real_name(key, section).replace(".", "-")  # it is one label of DNS names
+
     def _service(
         self,
         name: str,
@@ -204,9 +220,14 @@ class _Stack:
         files: Mapping[str, Mapping[str, tuple[str, Spec | None]]],
     ) -> Spec:
         for link in section.texts("links"):
-            if ":" in link:
+            other, _, alias = link.partition(":")
+            if alias and alias not in self._aliases.get(other, ()):
                 why = "is left out: give the service that name by networks: aliases:"
                 section.note("links", f"{link} {why}")
+        host = section.text("hostname")
+        if host and "{{" not in host and host not in self._aliases.get(name, ()):
+            why = f"other services find it as {host} only if that is under networks: aliases:"
+            section.detail("hostname", why)
         full = f"{self._name}_{name}"
         spec = services.service(
             section,
@@ -259,7 +280,7 @@ class _Stack:
             shown = ", ".join(names[:_SHOWN]) + (", …" if len(names) > _SHOWN else "")
             why = "quotes, $ and comments are read as compose does"
             other = "`docker stack deploy` passes everything after =, as format: raw does"
-            self._project.problems.note(keys, f"{shown}: {why}; {other}")
+            self._project.problems.detail(keys, f"{shown}: {why}; {other}")
 
     def _attachments(self, name: str, section: Section) -> list[Spec]:
         """Return the networks of a service, with its aliases on each network."""
@@ -268,7 +289,7 @@ class _Stack:
             section.note("network_mode", f"{mode} is left out: the service has networks")
         elif mode in _NODE_NETWORKS[:2]:
             why = f"is {mode}, as with compose; `docker stack deploy` would use network default"
-            section.note("network_mode", why)
+            section.detail("network_mode", why)
             return [{"Target": mode}]
         elif mode:
             section.note("network_mode", f"{mode} is left out: the service is on network default")
@@ -286,7 +307,7 @@ class _Stack:
                 continue
             self._used[key] = None
             network = self._networks.get(key, Section({}, (), section.problems))
-            target = self._real_name(key, network)
+            target = self._network_name(key, network)
             if target in _NODE_NETWORKS:
                 found.append({"Target": target})
                 continue
@@ -299,12 +320,12 @@ class _Stack:
     def _network(self, key: str) -> Spec | None:
         """Return the spec of a network to create; None for an external network."""
         section = self._networks.get(key, Section({}, (), self._project.problems))
-        name = self._real_name(key, section)
+        name = self._network_name(key, section)
         if _is_external(section):
             _leave_out(section)
             section.report_unknown_keys()
             return None
-        if section.text("driver") not in ("", "overlay"):
+        if section.text("driver") not in ("", "overlay", "bridge"):
             section.bad("driver", f"{section.text('driver')!r} is not supported: {_REMEDY_DRIVER}")
         plan = section.section("ipam")
         ranges = []
@@ -326,7 +347,7 @@ class _Stack:
             "Labels": section.table("labels"),
             "Internal": section.flag("internal"),
             "Attachable": section.flag("attachable"),
-            "Options": section.table("driver_opts"),
+            "Options": _overlay_options(section),
             "EnableIPv4": section.flag("enable_ipv4"),
             "EnableIPv6": section.flag("enable_ipv6"),
             "IPAM": compact(ipam),
@@ -399,6 +420,19 @@ class _Stack:
         return b""
 
 
+def _overlay_options(network: Section) -> dict[str, str]:
+    """Return the options of a network, without those that only a bridge has."""
+    options = network.table("driver_opts")
+    for name in [name for name in options if name.startswith(_BRIDGE_OPTIONS)]:
+        value = options.pop(name).lower()
+        default, remedy = _BRIDGE_LIMITS.get(name, (value, ""))
+        if value in (default, "1"):
+            network.detail("driver_opts", f"{name} is left out: the network is an overlay")
+        else:
+            network.bad("driver_opts", f"{name} is not supported; {remedy}")
+    return options
+
+
 def _unneeded(project: Project, active: Iterable[str], kind: str) -> set[str]:
     """Return the keys of the secrets or configs of other profiles that are not deployed."""
     top = Section(project.tree, (), Problems())
@@ -461,7 +495,7 @@ def _without_effect(section: Section) -> list[str]:
 def _leave_out(section: Section) -> None:
     """Add a note for each key that has no effect because the object is external."""
     for name in _without_effect(section):
-        section.note(name, "is left out: it has no effect on an external object")
+        section.detail(name, "is left out: it has no effect on an external object")
 
 
 def _volume(section: Section, name: str, stack: str) -> Spec:

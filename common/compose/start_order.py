@@ -36,10 +36,10 @@ def _dependencies(
         condition = each.choice("condition", tuple(CONDITIONS)) or "service_started"
         required = each.flag("required")
         if each.flag("restart"):
-            each.note("restart", "is left out: a service keeps running when another one restarts")
+            each.detail("restart", "is left out: a service keeps running when another one restarts")
         each.report_unknown_keys()
         if name in idle:
-            each.problems.note(each.keys, "is not waited for, as it has no replicas")
+            each.problems.detail(each.keys, "is not waited for, as it has no replicas")
         elif name in services:
             found[name] = CONDITIONS[condition]
         elif required is not False:

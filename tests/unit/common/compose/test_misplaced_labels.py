@@ -44,7 +44,7 @@ def test_a_misspelt_label_is_refused(service, text, label):
         ("labels: [traefik.enable=true]", "move them under deploy: labels:"),
         ("labels: [traefik.a=1], deploy: {labels: [traefik.b=1]}", "move them under deploy"),
         ("volumes: ['data:/data']", "shoal.backup has no effect on a volume"),
-        ("entrypoint: []", 'to clear it, write [""]'),
+        ("entrypoint: []", "to clear it, set command:"),
         ("command: ''", "so that of the image is used"),
     ],
 )

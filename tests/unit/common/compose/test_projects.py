@@ -329,7 +329,7 @@ def test_services_with_a_profile_need_that_profile(directory: Directory) -> None
             "services: {a: {image: a}}\nsecrets: {k: {driver: vault, driver_opts: {a: b}}}",
             "secrets.k.driver_opts: is not supported",
         ),
-        ("services: {a: {image: a}}\nnetworks: {default: {driver: bridge}}", "overlay networks"),
+        ("services: {a: {image: a}}\nnetworks: {default: {driver: macvlan}}", "overlay networks"),
         (
             "services: {a: {image: a}}\nvolumes: {v: {external: true, driver: nfs}}",
             "volumes.v.driver: has no effect on an external volume",
@@ -358,7 +358,7 @@ def test_an_invalid_compose_file_is_refused(directory: Directory, text: str, say
 
 def test_all_errors_of_a_compose_file_are_reported_together(directory: Directory) -> None:
     directory.write(
-        {"c.yaml": "services:\n  a: {image: a, uts: host}\n  b: {image: b, runtime: runc}\n"}
+        {"c.yaml": "services:\n  a: {image: a, uts: host}\n  b: {image: b, runtime: kata}\n"}
     )
     with pytest.raises(Invalid) as caught:
         directory.stack()

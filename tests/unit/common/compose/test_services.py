@@ -126,7 +126,7 @@ def test_a_service_option_sets_its_field_in_the_spec(
 @pytest.mark.parametrize(
     ("text", "says"),
     [
-        ("gpus: all", "say how many each task should have"),
+        ("gpus: some", "say how many each task should have"),
         ("imagee: a", "services.web.imagee: is not known; did you mean image?"),
         (
             "deploy: {replica: 3}",
@@ -135,8 +135,8 @@ def test_a_service_option_sets_its_field_in_the_spec(
         ("ports: ['${N}:80']", "ports[0]: ':80' lacks a port, as N is not set: set it, or write a"),
         ("ports: [80a]", "services.web.ports[0]: '80a': '80a' is not a port"),
         (
-            "ports: ['127.0.0.1:80:80']",
-            "write {target: 80, published: 80, mode: host, host_ip: 127.0.0.1}",
+            "ports: ['localhost:80:80']",
+            "'localhost' is not an IP address",
         ),
         (
             "volumes: ['${N}:/data']",
@@ -205,8 +205,7 @@ def test_an_invalid_service_option_is_refused_with_advice(
         ("restart: no", "restart: is no: tasks that end are not replaced, as with compose"),
         ("command: run\u00a0-v", "command: a no-break space is letter 4: it is part of a word, as"),
         ("command: run \u2013v", "command: a long dash in place of - is letter 5"),
-        ("shm_size: 64m", "shm_size: is left out: to have it, mount a tmpfs"),
-        ("links: [db:database]", "links: db:database is left out: give the service that name"),
+        ("links: [db:web]", "links: db:web is left out: give the service that name"),
         ("build: .", "build: is not built without --build, as there is no "),
         ("network_mode: none", "network_mode: none is left out: the service is on network default"),
         ("network_mode: 'service:vpn'", "network_mode: service:vpn is left out"),
