@@ -9,11 +9,13 @@ from urllib.parse import quote
 
 from cli.console.deployed_files import stack_keeping
 from cli.daemon.client import Client
+from cli.daemon.deployed_stack import complete, read_deployed
 from cli.daemon.errors import ApiError, CliError, HttpError
 from cli.flags.resolve_image import keep_image, pin_all
 from common.asyncio_tasks import read_in_thread
 from common.compose import project, stack
 from common.compose.builds import unbuilt
+from common.compose.translations import Deployed
 from common.errors import Invalid
 from common.model.extension_labels import SOURCES, STACK
 
@@ -80,7 +82,9 @@ def _send(
     client: Client, name: str, source: str, message: str, after: int | None, **query: Any
 ) -> dict[str, Any]:
     path = _path(name)
-    spec, notes = spec_of(name, source, *_deployed(client, path, name))
+    spec, notes = spec_of(
+        name, source, *_deployed(client, path, name), running=read_deployed(client, name)
+    )
     built = [each for each in spec["Services"] if _image(each) == unbuilt(each["Name"])]
     pulled = [each for each in spec["Services"] if each not in built]
     pin_all(client, pulled, name, "always", notes.append)
@@ -91,6 +95,8 @@ def _send(
     else:
         body = {"Stack": spec, "Message": message, "After": after, "Prune": True}
         answer = client.post(f"{path}/deployments", body | {"RequestID": token_hex(16)}, **query)
+    if problems := answer.get("Problems"):
+        raise CliError("\n".join(problems))
     return answer | {"Notes": [*notes, *(answer.get("Warnings") or ())]}
 
 
@@ -138,6 +144,8 @@ def spec_of(
     variables: Mapping[str, list[str]] | None = None,
     built: Collection[str] = (),
     undone: Mapping[str, list[str]] | None = None,
+    *,
+    running: Deployed | None = None,
 ) -> tuple[dict[str, Any], list[str]]:
     """Return the compose file as a stack for the managers' API, and notes for the user.
 
@@ -151,7 +159,9 @@ def spec_of(
     try:
         found = _load(name, source)
         spec, kept = stack_keeping(found, name, before, variables or {}, built, undone or {})
-        return spec | {"Source": stack.text(found, found.profiles)}, [*found.notes, *kept]
+        complete(spec, found, running or Deployed())
+        notes = [note for note in found.notes if note not in found.problems.details]
+        return spec | {"Source": stack.text(found, found.profiles)}, [*notes, *kept]
     except Invalid as error:
         raise CliError(str(error).replace("\nError: ", "\n")) from error
 

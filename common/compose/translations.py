@@ -139,7 +139,7 @@ def _allow_completion(spec: Spec, service: _Service) -> None:
 
 def _name_anonymous_volumes(spec: Spec, service: _Service) -> None:
     """Keep the anonymous volumes of a single replica, as Compose does for the next container."""
-    replicated, labels = spec["Mode"].get("Replicated"), spec.get("Labels") or {}
+    replicated, labels = spec.get("Mode", {}).get("Replicated"), spec.get("Labels") or {}
     is_single = (
         replicated is not None
         and replicated.get("Replicas", 1) <= 1

@@ -5,3 +5,6 @@ SOCKET = "/var/run/docker.sock"  # in the container: a link to the socket in `DI
 DIRECTORY = "/run/shoal-api"
 # On a manager's cluster listener: a stream with the bytes of one connection of the task
 PATH = "/api-socket/{task}"
+
+DOCKER_SOCKETS = (SOCKET, "/run/docker.sock")  # on a machine with Docker
+NODE_SOCKET = "/run/shoal/shoal.sock"  # that of a node's daemon, with the default settings

@@ -23,6 +23,7 @@ from cli.commands.stacks.stack_deployments import (
     rollback,
     waiting_options,
 )
+from cli.daemon import preflight
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError
 from cli.flags import types
@@ -45,6 +46,7 @@ from common.model import extension_labels
 if TYPE_CHECKING:
     from cli.daemon.answers import History, Part, Service
     from common.compose.builds import Build
+    from common.compose.project import Project
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -103,9 +105,24 @@ _build_option = click.option(
 )
 
 
+_socket_option = click.option(
+    "--docker-socket",
+    default="",
+    metavar="NODE",
+    help=(
+        "Run the stack on the node with this hostname, and give its socket to the services that "
+        "mount Docker's. That makes them root. Later deployments keep it."
+    ),
+)
+_verbose_option = click.option(
+    "--verbose", is_flag=True, help="Also print the notes that need no action."
+)
+
+
 @stack.command()
 @_file_options
 @_build_option
+@_socket_option
 @click.option(
     "--rebuild", is_flag=True, help="Build even if no source has changed, as for a new base image."
 )
@@ -141,6 +158,7 @@ def deploy(
     env_files: tuple[Path, ...],
     profiles: tuple[str, ...],
     build_all: bool,
+    docker_socket: str,
     rebuild: bool,
     message: str | None,
     rollback_on_failure: bool,
@@ -152,17 +170,24 @@ def deploy(
 ) -> None:
     """Create or update a stack from compose files.
 
-    Builds the images, and checks the whole stack, before it changes anything. One-time services,
+    Checks the whole stack, and builds the images, before it changes anything. One-time services,
     such as migrations, run before the services that wait for them get their new code. Without
     --detach, the exit code is 0 only if the whole deployment runs.
     """
+    from cli.daemon import deployed_stack
+
     waiting = Waiting(**how)
-    spec, builds, notes, directory = _read(files, env_files, profiles, name, build_all=build_all)
+    spec, builds, project, directory = _read(files, env_files, profiles, name, build_all=build_all)
     # Before the builds, so that this deployment cannot overtake one that is made meanwhile.
     earlier = _stored_deployments(client, spec["Name"])
     if earlier is None and (rollback_on_failure or message is not None):
         raise CliError(f"--message and --rollback-on-failure: {NOT_STORED}")
-    digests = _show_new_notes(notes, None if waiting.verbose else earlier)
+    deployed_stack.complete(
+        spec, project, deployed_stack.read_deployed(client, spec["Name"]), docker_socket
+    )
+    digests = _show_notes(project, earlier, verbose=waiting.verbose)
+    if earlier is not None:
+        preflight.check(client, spec, prune=prune, may_wait=waiting.detach)
     pulled = [each for each in spec["Services"] if each["Name"] not in builds]
     if builds:
         from cli.commands.stacks import stack_builds
@@ -194,30 +219,27 @@ def _stored_deployments(client: Client, stack: str) -> "History | None":
     return found if found is not None and found.get("Enabled") else None
 
 
-def _show_new_notes(notes: list[str], earlier: "History | None") -> list[str]:
-    """Print the notes that the last deployment did not have. Return the digests of all."""
-    digests = {note: f"{zlib.crc32(note.encode(errors='replace')):08x}" for note in notes}
-    last = next(iter(earlier["Deployments"]), None) if earlier is not None else None
-    new = [
-        note
-        for note in notes
-        if last is None or digests[note] not in last["Notes"] or _is_urgent(note)
-    ]
-    _show_notes(new)
-    if last is not None and (same := len(notes) - len(new)):
-        text = f"{fmt.counted(same, 'note')} as in deployment {last['Number']}"
-        click.echo(f"Note: {text}; --verbose shows them", err=True)
+def _show_notes(
+    project: "Project", earlier: "History | None" = None, *, verbose: bool
+) -> list[str]:
+    """Print the notes that are new and may need action. Return digests for the next deployment."""
+    digests = {
+        note: f"{zlib.crc32(note.encode(errors='replace')):08x}"
+        for note in project.notes
+        if note not in project.problems.details
+    }
+    seen = earlier["Deployments"][0]["Notes"] if earlier and earlier["Deployments"] else []
+    shown = [note for note, digest in digests.items() if digest not in seen or _is_urgent(note)]
+    if verbose and (hidden := len(project.notes) - len(shown)):
+        shown = [*project.notes, f"{fmt.counted(hidden, 'note')} shown only with --verbose"]
+    for note in filter(None, (project.override_note, *shown)):
+        click.echo(f"Note: {note}", err=True)
     return list(digests.values())[:_NOTES_MAX]
 
 
 def _is_urgent(note: str) -> bool:
     """Whether the note says that this deployment may run other code or values than expected."""
     return "is not built" in note or "is not set" in note
-
-
-def _show_notes(notes: list[str]) -> None:
-    for note in notes:
-        click.echo(f"Note: {note}", err=True)
 
 
 def _deploy_at_once(client: Client, spec: dict[str, Any], how: Waiting, *, prune: bool) -> None:
@@ -258,7 +280,9 @@ stack.add_command(rollback)
 @stack.command()
 @_file_options
 @_build_option
+@_socket_option
 @resolve_option
+@_verbose_option
 @click.option("--json", "as_json", is_flag=True, help="Print the plan as JSON.")
 @click.argument("name", metavar="[STACK]", required=False)
 @pass_client
@@ -268,17 +292,25 @@ def plan(
     env_files: tuple[Path, ...],
     profiles: tuple[str, ...],
     build_all: bool,
+    docker_socket: str,
     resolve_image: str,
+    verbose: bool,
     as_json: bool,
     name: str | None,
 ) -> None:
     """Show what `stack deploy` would change.
 
     Lists what would be created, changed and removed, and on which nodes the tasks would run.
-    Builds nothing: an image that would be built has the tag to-be-built.
+    Builds nothing: an image that would be built has the tag to-be-built. The exit code is 1
+    if the deployment is known to fail.
     """
-    spec, builds, notes, _ = _read(files, env_files, profiles, name, build_all=build_all)
-    _show_notes(notes)
+    from cli.daemon import deployed_stack
+
+    spec, builds, project, _ = _read(files, env_files, profiles, name, build_all=build_all)
+    deployed_stack.complete(
+        spec, project, deployed_stack.read_deployed(client, spec["Name"]), docker_socket
+    )
+    _show_notes(project, verbose=verbose)
     if builds:
         from cli.commands.stacks import stack_builds
 
@@ -294,14 +326,16 @@ def plan(
         found = _planned(client, spec | {"Credentials": _logins(pulled)})
     if as_json:
         click.echo(json.dumps(found))
-        return
-    fmt.show_warnings(found)
-    show_parts(found["Parts"], "Nothing differs")
-    show_plan(found["Plan"], "table")
+    else:
+        fmt.show_warnings(found)
+        show_parts(found["Parts"], "Nothing differs")
+        show_plan(found["Plan"], "table")
+    preflight.raise_problems(found)
 
 
 @stack.command("config")
 @_file_options
+@_verbose_option
 @click.argument("name", metavar="[STACK]", required=False)
 @pass_client
 def show_config(
@@ -309,6 +343,7 @@ def show_config(
     files: tuple[str, ...],
     env_files: tuple[Path, ...],
     profiles: tuple[str, ...],
+    verbose: bool,
     name: str | None,
 ) -> None:
     """Print the compose files, merged and with variables replaced.
@@ -317,7 +352,7 @@ def show_config(
     """
     if name is None or files:
         read = _read(files, env_files, profiles, name, "stack", renamed=True)
-        _show_notes(read.notes)
+        _show_notes(read.project, verbose=verbose)
         click.echo(read.spec["Source"], nl=False)
         return
     found = client.get(f"/shoal/stacks/{name}")
@@ -430,7 +465,7 @@ def _of_files(read: Callable[P, T]) -> Callable[P, T]:
 class _Read(NamedTuple):
     spec: dict[str, Any]
     builds: dict[str, "Build"]
-    notes: list[str]
+    project: "Project"
     directory: Path  # that of the first compose file
 
 
@@ -465,10 +500,15 @@ def _read(
     if not (chosen := found.name or otherwise):
         raise click.UsageError("name the STACK, or write name: into the compose file")
     wanted = profiles or found.profiles
-    spec, builds = stack.with_builds(found, chosen, wanted, build_all=build_all)
+    try:
+        spec, builds = stack.with_builds(found, chosen, wanted, build_all=build_all)
+    except Invalid:
+        if found.override_note:  # that file may have what is missing
+            click.echo(f"Note: {found.override_note}", err=True)
+        raise
     directory = Path(files[0]).parent if files else found.directory
     source = stack.text(found, wanted, renamed=renamed)
-    return _Read(spec | {"Source": source}, builds, found.notes, directory)
+    return _Read(spec | {"Source": source}, builds, found, directory)
 
 
 def _read_file(path: Path) -> bytes:

@@ -69,7 +69,7 @@ waiting_options = combined(
     click.option(
         "--verbose",
         is_flag=True,
-        help="Also print digests, all output of builds, all progress, and repeated notes.",
+        help="Also print digests, all output of builds, all progress, and all notes.",
     ),
     click.option("--json", "as_json", is_flag=True, help="Print the result as one JSON object."),
 )

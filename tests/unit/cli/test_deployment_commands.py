@@ -33,11 +33,13 @@ def deploy(tmp_path, monkeypatch):
     def run(*answers, earlier="succeeded", flags=()):
         left, posted = list(answers), []
 
-        def call(_, method, path, body=None, **__):
+        def call(_, method, path, body=None, query=None, **__):
             if (method, path) == ("GET", PATH):
                 return {"Enabled": True, "Deployments": [deployment(earlier, 3)]}
             if not path.startswith(PATH):
                 return []
+            if query and query.get("dryRun"):
+                return {}
             posted.extend([body] if body else [])
             if isinstance(answer := left.pop(0), Exception):
                 raise answer

@@ -93,7 +93,7 @@ def test_deploy_shows_the_changes_and_waits_for_the_services(
     ]
     assert said.stderr.startswith("Note: variable V is not set")
     assert said.stderr.endswith("Warning: too many\n")
-    _, path, body, _ = cluster.sent[0]
+    _, path, body, _ = next(one for one in cluster.sent if one[0] == "POST")
     assert path == "/shoal/stacks/s"
     assert body["Services"][0]["Name"] == "s_web"
     assert body["Source"].startswith("name: s\nservices:")
@@ -116,7 +116,10 @@ def test_detached_deploy_and_plan_do_not_wait(monkeypatch: pytest.MonkeyPatch) -
     assert invoke(cluster, monkeypatch, "deploy", "-d").exit_code == 0
     planned = invoke(cluster, monkeypatch, "plan")
     assert planned.stdout.endswith("Plan, nothing is changed: no task would change\n")
-    assert [query for *_, query in cluster.sent] == [{}, {"dryRun": True}]
+    assert [query for method, *_, query in cluster.sent if method == "POST"] == [
+        {},
+        {"dryRun": True},
+    ]
 
 
 def test_stack_config_works_without_a_daemon(monkeypatch: pytest.MonkeyPatch) -> None:

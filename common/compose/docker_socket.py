@@ -1,0 +1,45 @@
+"""Gives a node's socket to the services that mount Docker's. Does no I/O."""
+
+from common.compose.containers import Spec
+from common.compose.translations import Deployed, container_of
+from common.model import extension_labels
+from common.protocol.api_socket import DOCKER_SOCKETS, NODE_SOCKET
+
+SOCKET_NODE = "shoal.docker_socket"  # on a stack: the hostname that --docker-socket has named
+
+
+def socket_mounts(spec: Spec, sources: tuple[str, ...] = DOCKER_SOCKETS) -> list[Spec]:
+    mounts = container_of(spec).get("Mounts") or ()
+    return [one for one in mounts if one.get("Type") == "bind" and one.get("Source") in sources]
+
+
+def grant(stack: Spec, deployed: Deployed, node: str = "") -> list[str]:
+    """Replace Docker's socket by that of `node`. Return the services that have it.
+
+    Without `node`, only the services that were granted it earlier keep it. A node's socket shows
+    only that node's containers, so the stack runs there, unless its file places those services.
+    """
+    chosen = node or deployed.labels.get(SOCKET_NODE, "")
+    users = []
+    for spec in filter(socket_mounts, stack["Services"]):
+        had_it = socket_mounts(deployed.services.get(spec["Name"], {}), (NODE_SOCKET,))
+        if extension_labels.API in spec.get("Labels", {}):
+            for mount in socket_mounts(spec):
+                if mount["Target"] in DOCKER_SOCKETS:  # the label puts a socket there
+                    container_of(spec)["Mounts"].remove(mount)
+        if socket_mounts(spec) and (node or had_it):
+            users.append(spec)
+            for mount in socket_mounts(spec):
+                mount["Source"] = NODE_SOCKET
+    if chosen and not all(map(_is_placed, users)):
+        stack["Labels"] = stack.get("Labels", {}) | {SOCKET_NODE: chosen}
+        for spec in stack["Services"]:
+            if not _is_placed(spec):
+                placement = spec["TaskTemplate"].setdefault("Placement", {})
+                placement["Constraints"] = [f"node.hostname == {chosen}"]
+    return [spec["Name"] for spec in users]
+
+
+def _is_placed(spec: Spec) -> bool:
+    placement = spec["TaskTemplate"].get("Placement", {})
+    return bool(placement.get("Constraints") or spec["Mode"].keys() & {"Global", "GlobalJob"})
