@@ -6,11 +6,12 @@ network only say what is stale. `FlowSweeper` searches a moment later, on a thre
 
 import threading
 from collections.abc import Iterable
-from contextlib import closing
+from contextlib import AbstractContextManager, closing
 from dataclasses import dataclass, field
 from socket import AF_INET, AF_INET6
 from typing import Protocol
 
+from worker.network import challenge_ack
 from worker.network.netlink import conntrack
 from worker.network.netlink.codec import address
 from worker.network.netlink.connection import NETFILTER, Channel
@@ -54,6 +55,8 @@ class Sandbox(Protocol):
 
     def open_channel(self, family: int) -> Channel: ...
 
+    def inside(self) -> AbstractContextManager[None]: ...
+
 
 class Search:
     """The removal of stale connections from one namespace. `sandbox` is None for the machine's."""
@@ -64,6 +67,7 @@ class Search:
         self._channel = sandbox.open_channel(NETFILTER) if sandbox else Channel.open(NETFILTER)
         self._lock = threading.Lock()
         self._has_run = False
+        self._unclosed: list[conntrack.Connection] = []
         self.error: OSError | None = None
 
     def run(self) -> None:
@@ -78,12 +82,21 @@ class Search:
             except OSError as error:
                 self.error = error
 
+    def wake_clients(self) -> None:
+        """End the idle ones of the forgotten connections, on the thread of `NamespaceHelper`."""
+        if self.sandbox is None:
+            # Other clients know their server by the address of the node at which they entered.
+            challenge_ack.provoke([one for one in self._unclosed if one.is_redirected])
+        elif self._unclosed:
+            with self.sandbox.inside():
+                challenge_ack.provoke(self._unclosed)
+
     def _forget(self) -> None:
         stale, earlier = self.stale, self._earlier
         for family in (AF_INET, AF_INET6):
             ports = {port: to for (of, port), to in stale.ports.items() if of == family}
             conntrack.redirect_udp(self._channel, family, ports)
-        conntrack.forget_many(self._channel, stale.gone, stale.idle)
+        self._unclosed = conntrack.forget_many(self._channel, stale.gone, stale.idle)
         if earlier.backends is None:
             earlier.backends = conntrack.backends(self._channel)
         earlier.backends -= set(map(address, stale.gone))
@@ -160,6 +173,7 @@ class StaleFlows:
         return search
 
     def _check(self, search: Search) -> None:
+        search.wake_clients()
         if search.error is not None:
             self._due[search.sandbox] = search.stale.then(self._due.get(search.sandbox, Stale()))
             self.is_urgent |= search.stale.has_udp

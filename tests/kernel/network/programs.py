@@ -186,6 +186,17 @@ def keep(address: str, port: int, kind: str) -> None:
                 say(f"!{type(error).__name__}")
 
 
+def idle(address: str, port: int) -> None:
+    """Print the server's name. Then send nothing, and print the error that ends the connection."""
+    with socket.create_connection((address, port), timeout=30) as sock:
+        sock.send(b"?")
+        say(sock.recv(1024).decode().split()[0])
+        try:
+            sock.recv(1024)
+        except OSError as error:
+            say(f"!{type(error).__name__}")
+
+
 def ask_from_one_port(port: int, kind: str, addresses: list[str]) -> list[list[str]]:
     """Connect to all addresses from one source port, and return the answer of each one."""
     sort = socket.SOCK_STREAM if kind == "tcp" else socket.SOCK_DGRAM
@@ -264,6 +275,8 @@ def main(words: list[str]) -> None:
             say(json.dumps(ask_from_one_port(int(port), kind, addresses)))
         case ["keep", address, port, kind]:
             keep(address, int(port), kind)
+        case ["idle", address, port]:
+            idle(address, int(port))
         case ["resolve", name, kind, how]:
             say(json.dumps(resolve(name, int(kind), how)))
 

@@ -62,7 +62,13 @@ async def test_nothing_waits_for_a_search_and_the_next_one_serves_all(
     web = await service(lab, per_node=4)
     networks = lab.nodes[0].networks
     began, go_on = threading.Event(), threading.Event()
-    monkeypatch.setattr(conntrack, "forget_many", lambda *_: (began.set(), go_on.wait(DEADLINE_S)))
+
+    def slow_search(*_: object) -> list[conntrack.Connection]:
+        began.set()
+        go_on.wait(DEADLINE_S)
+        return []
+
+    monkeypatch.setattr(conntrack, "forget_many", slow_search)
     searched.clear()
     for number, replica in enumerate(web.replicas, 20):
         removes = (key(replica.endpoint), key(replica.backend))

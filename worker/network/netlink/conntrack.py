@@ -6,8 +6,9 @@ The numbers are those of linux/netfilter/nfnetlink_conntrack.h.
 import errno
 import re
 import struct
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from socket import AF_INET, AF_INET6, SOCK_CLOEXEC, SOCK_DGRAM, inet_ntop, socket
+from typing import NamedTuple
 
 from worker.network.netlink.codec import (
     NLM_F_REQUEST,
@@ -33,6 +34,8 @@ _TUPLE_ORIG, _TUPLE_REPLY, _ID, _ZONE, _FILTER = 1, 2, 12, 18, 25
 _MARK = 8
 _TUPLE_IP, _TUPLE_PROTO, _TUPLE_ZONE = 1, 2, 3
 _IPV4_SOURCE, _IPV6_SOURCE = 1, 3
+_IPV4_DESTINATION, _IPV6_DESTINATION = 2, 4
+_PROTOINFO, _PROTOINFO_TCP, _TCP_STATE, _ESTABLISHED = 4, 1, 1, 3
 _PROTO_NUMBER, _PROTO_SOURCE_PORT = 1, 2
 _PROTO_DESTINATION_PORT = 3
 _STATUS, _SOURCE_TRANSLATED, _TRANSLATED = 3, 1 << 4, 3 << 4
@@ -41,6 +44,16 @@ _BY_SOURCE, _BY_PROTOCOL, _BY_DESTINATION_PORT = 1 << 0, 1 << 3, 1 << 5
 UDP = 17
 # the kernel lists this many connections in the time that one search by backend takes
 _FLOWS_READ = 1000
+
+
+class Connection(NamedTuple):
+    """A TCP connection as its client sees it, in network byte order."""
+
+    client: bytes
+    client_port: bytes
+    server: bytes
+    server_port: bytes
+    is_redirected: bool
 
 
 def forget(backend: str, protocol: int = 0) -> Message:
@@ -79,29 +92,60 @@ def carry_out(channel: Channel, requests: Sequence[Message]) -> None:
             channel.send([_delete_one(flow) for flow in flows], {errno.ENOENT})
 
 
-def forget_many(channel: Channel, gone: Collection[str], idle: Collection[str]) -> None:
+def forget_many(channel: Channel, gone: Collection[str], idle: Collection[str]) -> list[Connection]:
     """Forget all connections to the backends `gone`, and the UDP connections to those in `idle`.
 
     For each request, the kernel searches the table of all namespaces, which takes 12 ms even if it
     is empty. So one list serves all backends, unless it would take longer to read.
+
+    Return the forgotten TCP connections that neither end had closed.
     """
     every = {*gone, *idle}
     tracked = count(channel) if every else 0
     if not tracked:
-        return
-    family = _ANY
+        return []
+    family, unclosed = _ANY, []
     if tracked > _FLOWS_READ * (len(every) - 1):
         ipv4 = sorted(at for at in every if ":" not in at)
-        carry_out(channel, [forget(at, 0 if at in gone else UDP) for at in ipv4])
+        requests = [forget(at, UDP) for at in ipv4 if at not in gone]
+        for request in (forget(at) for at in ipv4 if at in gone):
+            if listed := _listed(channel, request):
+                unclosed += _established(listed)
+                requests.append(request)
+        carry_out(channel, requests)
         if len(ipv4) == len(every):
-            return
+            return unclosed
         family = _IPV6  # always listed; see `forget`
     ended, resting = set(map(address, gone)), set(map(address, idle))
     # Most connections concern none of the addresses. This finds them faster than `parse`.
     mentions = re.compile(b"|".join(map(re.escape, ended | resting))).search
     flows = (flow for flow in _all(channel, family) if mentions(flow.body))
-    stale = [_delete_one(flow) for flow in flows if _is_stale(flow, ended, resting)]
-    channel.send(stale, {errno.ENOENT})
+    stale = [flow for flow in flows if _is_stale(flow, ended, resting)]
+    channel.send([_delete_one(flow) for flow in stale], {errno.ENOENT})
+    return unclosed + _established(stale)
+
+
+@reader
+def _established(flows: Iterable[Message]) -> list[Connection]:
+    state, found = attributes({_TCP_STATE: u8(_ESTABLISHED)}), []
+    # Most connections are closed. This finds them faster than `parse`.
+    for flow in (flow for flow in flows if state in flow.body):
+        values = parse(flow.body, 4)
+        tcp = parse(parse(values.get(_PROTOINFO, b"")).get(_PROTOINFO_TCP, b""))
+        if tcp.get(_TCP_STATE) == u8(_ESTABLISHED):
+            original = parse(values[_TUPLE_ORIG])
+            ip, ports = parse(original[_TUPLE_IP]), parse(original[_TUPLE_PROTO])
+            server = ip.get(_IPV4_DESTINATION) or ip[_IPV6_DESTINATION]
+            found.append(
+                Connection(
+                    client=ip.get(_IPV4_SOURCE) or ip[_IPV6_SOURCE],
+                    client_port=ports[_PROTO_SOURCE_PORT],
+                    server=server,
+                    server_port=ports[_PROTO_DESTINATION_PORT],
+                    is_redirected=server != _backend_of(flow),
+                )
+            )
+    return found
 
 
 @reader

@@ -8,7 +8,7 @@ import errno
 import os
 import socket
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from ipaddress import (
     IPv4Address,
     IPv4Interface,
@@ -309,6 +309,10 @@ class Namespace:
         finally:
             if family not in self._kept:
                 self._open.pop(family).close()
+
+    def inside(self) -> AbstractContextManager[None]:
+        """Run a `with` block in the sandbox's namespace."""
+        return self._helper.inside(self._descriptor)
 
     def open_channel(self, family: int) -> Channel:
         """Open a netlink connection in the sandbox. The caller closes it."""
