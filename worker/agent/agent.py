@@ -7,6 +7,7 @@ manager ──Assign──► Agent ──► Networks.apply, then NodeTasks ─
 
 import asyncio
 import contextlib
+import errno
 import logging
 import random
 from collections.abc import Awaitable, Callable, Iterable
@@ -65,6 +66,9 @@ DESCRIBE_S = 5.0  # at most twice this time passes between two checks of the nod
 # for a shell in a container for example, but at most this many seconds.
 HOLD_S = 3600.0
 REDIRECTS_MAX = 3  # follow at most this many redirects from manager to manager without a wait
+# While no packet gets through, attempts cost the managers nothing. They begin at least this often,
+# so that the node is back as soon as its network is.
+CUT_OFF_S = 0.5
 
 
 class Networks(Protocol):
@@ -166,6 +170,7 @@ class Agent:
         self._proxy, self._sockets = handlers.proxy, handlers.sockets
         self._remotes = Remotes(membership.state.manager_addresses, host.rng)
         self._timeouts = 0  # attempts that timed out since the last successful connection
+        self._silent: set[str] = set()  # managers from which the last attempt got no answer
         self._moved = asyncio.Event()  # set if this node's address has changed since the last hello
         self._backoff = retries(host.rng)
         self._tasks = NodeTasks(executor, host.task_db, host.clock, host.boot_id, starts=0)
@@ -204,11 +209,13 @@ class Agent:
     async def _sessions(self) -> None:
         """Open sessions with managers until the node is removed from the cluster."""
         # number of redirects in a row, and the leader to connect to next
-        redirects, leader = 0, None
+        redirects, leader, address = 0, None, None
         while True:
             self._remotes.update(self._membership.state.manager_addresses)
             hint = self._hints.pop() if self._hints else None
-            address = hint or leader or self._remotes.pick(_now())
+            # This node's own manager always answers, but may be the last to hear of the leader.
+            address = hint or leader or self._remotes.pick(_now(), rather_not=address)
+            began = _now()
             answer = None if address is None else await run_as_task(self._one_session(address))
             if isinstance(answer, Refused) and answer.removed:
                 log.error("this node is no longer in the cluster: %s", answer.reason)
@@ -222,7 +229,11 @@ class Agent:
                 # way, the managers are probably electing one, which does not take long.
                 electing = isinstance(answer, Redirect)
                 most_s = POLL_MAX_S if electing else None
-                await wait_set(self._hinted, self._backoff.next_s(most_s))
+                if address in self._silent:
+                    wait_s = max(began + self._backoff.next_s(CUT_OFF_S) - _now(), 0.0)
+                else:
+                    wait_s = self._backoff.next_s(most_s)
+                await wait_set(self._hinted, wait_s)
                 self._hinted.clear()
 
     @property
@@ -256,6 +267,8 @@ class Agent:
         if not isinstance(answer, Redirect) or answer.leader is None:
             return None
         address = answer.leader.address
+        if address in self._silent:
+            return address  # the fault may have been in this node's network
         return None if self._remotes.failed_lately(address, _now()) else address
 
     async def _one_session(self, address: str) -> Redirect | Refused | None:
@@ -264,6 +277,8 @@ class Agent:
         Returns the message with which the manager ended the session, if there was one.
         """
         limit_s = min(CONNECT_S * 2 ** max(self._timeouts - TIMEOUTS_MAX + 1, 0), WORK_S)
+        was_silent = address in self._silent
+        self._silent.discard(address)
         try:
             async with asyncio.timeout(limit_s):
                 stream = await self._membership.connect(address)
@@ -273,7 +288,10 @@ class Agent:
         except (ShoalError, OSError, TimeoutError) as error:
             if isinstance(error, TimeoutError) and limit_s < WORK_S:  # or the power would overflow
                 self._timeouts += 1
-            log.info("cannot reach manager %s: %s", address, describe(error))
+            if _is_unanswered(error):
+                self._silent.add(address)
+            if not (was_silent and address in self._silent):
+                log.info("cannot reach manager %s: %s", address, describe(error))
             self._remotes.failed(address, _now())
             return None
         try:
@@ -421,6 +439,13 @@ class Agent:
         self, request: VolumeRequest, send: Callable[[VolumeReply], Awaitable[None]]
     ) -> None:
         await self._local_volumes.serve(request, send)
+
+
+def _is_unanswered(error: Exception) -> bool:
+    """Whether an attempt to connect has failed in the network, and was not refused."""
+    cause = error.__cause__ if isinstance(error, ShoalError) else error
+    no_route = isinstance(cause, OSError) and cause.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH)
+    return no_route or isinstance(cause, TimeoutError)
 
 
 def _now() -> float:

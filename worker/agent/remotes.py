@@ -22,7 +22,7 @@ class Remotes:
         self._weights = weights or self._weights
         self._failed_at = {a: t for a, t in self._failed_at.items() if a in self._weights}
 
-    def pick(self, now: float) -> str | None:
+    def pick(self, now: float, *, rather_not: str | None = None) -> str | None:
         """Return the address of a random manager, or None if no manager is known.
 
         Managers whose connections did not fail are chosen more often. If possible, a manager that
@@ -31,6 +31,7 @@ class Remotes:
         if not self._weights:
             return None
         there = [a for a in self._weights if not self.failed_lately(a, now)] or list(self._weights)
+        there = [a for a in there if a != rather_not] or there
         return self._rng.choices(there, [self._weights[address] for address in there])[0]
 
     def worked(self, address: str) -> None:
