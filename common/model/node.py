@@ -135,6 +135,10 @@ class NodeStatus(Model, frozen=True, kw_only=True):
     message: str = ""
     addr: str = ""
     down_since: dt.datetime | None = None
+    # Set if the node is down because it fell silent, so that its tasks may still run: the time at
+    # which they are replaced, unless their service has a `loss_grace`
+    awaited_until: dt.datetime | None = None
+    reached_by: str = ""  # id of a node that reaches this silent one, unlike the leader
 
 
 class ManagerStatus(Model, frozen=True, kw_only=True):

@@ -170,7 +170,7 @@ SHOWN: dict[type[Struct], Fields] = {kind: WRITTEN[kind] for kind in _AS_WRITTEN
     node.EngineDescription: Fields("engine_version labels plugins"),
     node.EnginePlugin: Fields("type name"),
     node.TLSInfo: Fields("trust_root cert_issuer_subject cert_issuer_public_key"),
-    node.NodeStatus: Fields("state addr down_since", "message"),
+    node.NodeStatus: Fields("state addr down_since awaited_until reached_by", "message"),
     node.ManagerStatus: Fields("leader reachability addr raft_id"),
 }
 

@@ -50,6 +50,11 @@ def start(node: Node) -> Words:
     """Return the way to get a node back that is down."""
     if node.status.message == GONE:
         return f"let {name_of(node)} join again"
+    if node.status.reached_by:
+        return (
+            f"{name_of(node)} runs, and other nodes reach it: repair the network between it and "
+            "the leader; see there: " + program("journalctl", "-u", "shoald")
+        )
     return (
         f"start {name_of(node)}; if it runs, see there: "
         + program("systemctl", "status", "shoald")

@@ -12,7 +12,7 @@ from common.model.service import Service
 from common.model.task import Task, TaskSpec
 from common.model.volume import VolumeCopy, is_path
 from common.protocol.local_volumes import LocalVolume
-from manager.diagnosis.advice import update
+from manager.diagnosis.advice import start, update
 from manager.specs import constraint, extensions, local_volumes
 from manager.specs.backup_names import backup_name
 from manager.specs.backup_template import template_of
@@ -202,6 +202,8 @@ def _reach_home(view: View, service: Service, known: list[Location]) -> Words:
         return f"let {home} meet the constraint again" + drop + OR + move
     if node is not None and any(w.startswith(_OF_DISKS) for w in node.description.warnings):
         return f"free space on the disk of {home}, and start it"
+    if node is not None and node.status.reached_by:
+        return start(node)  # the files are in use, so every other way would lose writes
     others = [copy for copy in records.existing(record) if nodes.is_ready(view, copy.node_id)]
     again = nodes.successor(view, known[0].node_id, home)
     has_left = node is None or node.status.message == GONE

@@ -1,6 +1,7 @@
 """Carries out the rules of `liveness.py`: sets nodes to DOWN, and later their tasks to ORPHANED."""
 
 import asyncio
+import datetime as dt
 import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -131,12 +132,13 @@ class Monitor:
     async def _set_down(self, lost: list[str]) -> None:
         for node_id in lost:
             self.give_up(node_id)
+        grace = dt.timedelta(seconds=self._liveness.loss_grace_s)
         # A node that is in `_liveness` again has come back, and must stay READY.
         for first in range(0, len(lost), DOWN_AT_ONCE):
             some = lost[first : first + DOWN_AT_ONCE]
             gone = (id for id in some if id not in self._liveness)
             await self._store.update(
-                partial(node_status.set_down, node_ids=gone, now=self._clock.now())
+                partial(node_status.set_down, node_ids=gone, now=self._clock.now(), grace=grace)
             )
         more = f" and {len(lost) - NAMED_MAX} more" if len(lost) > NAMED_MAX else ""
         log.warning("nodes are down: %s%s", " ".join(lost[:NAMED_MAX]), more)

@@ -84,13 +84,25 @@ def _message(warnings: tuple[str, ...]) -> str:
 
 
 def set_down(
-    tx: Tx, node_ids: Iterable[str], now: dt.datetime, why: str = HEARTBEAT_FAILURE
+    tx: Tx,
+    node_ids: Iterable[str],
+    now: dt.datetime,
+    why: str = HEARTBEAT_FAILURE,
+    *,
+    grace: dt.timedelta | None = None,
 ) -> None:
+    """Set nodes to DOWN. Nodes that have only fallen silent get a `grace` for their tasks."""
     for node_id in node_ids:
         node = tx.get(Node, node_id)
         if node is not None:
             since = node.status.down_since or now
-            status = replace(node.status, state=NodeState.DOWN, message=why, down_since=since)
+            status = NodeStatus(
+                state=NodeState.DOWN,
+                message=why,
+                addr=node.status.addr,
+                down_since=since,
+                awaited_until=None if grace is None else since + grace,
+            )
             tx.put(replace(node, status=status))
 
 
@@ -107,7 +119,8 @@ def gone(tx: Tx, node_id: str) -> None:
     """Record that a node which is down has left for good, so that the others refuse its packets."""
     node = tx.get(Node, node_id)
     if node is not None and node.status.state is NodeState.DOWN:
-        tx.put(replace(node, status=replace(node.status, message=GONE)))
+        status = replace(node.status, message=GONE, awaited_until=None, reached_by="")
+        tx.put(replace(node, status=status))
 
 
 def orphan(tx: Tx, node_id: str, now: dt.datetime) -> bool:

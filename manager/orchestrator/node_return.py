@@ -1,6 +1,6 @@
 """Lets a node that returns keep the tasks that nothing has replaced.
 
-When a node is lost, its tasks get the desired state SHUTDOWN at once, so that proxies drop them.
+When a node has been down for the grace period, its tasks get the desired state SHUTDOWN.
 The node has not heard of this. So the stop can be taken back, but only in the transaction that
 makes the node ready: after it, the node gets its assignments, and the scheduler can choose the node
 for the successors.
@@ -17,13 +17,14 @@ from manager.orchestrator.jobs import iteration
 from manager.orchestrator.reconcile_state import goal, is_active, is_unassigned, key_of
 from manager.orchestrator.update import before_pause
 from manager.specs import constraint
+from manager.specs.local_volumes import has_local_data
 from manager.specs.task_dirty import constraints, is_dirty
 from manager.store.store import Tx, View
 from manager.volume_rules.homes import is_at_home
 
 
 def keep_tasks(tx: Tx, node: Node) -> None:
-    """Take back the stop of each task on `node` whose successor has no node, and delete the latter.
+    """Take back the stop of each task on `node` whose successor does not run, and remove that.
 
     `node` is the node as it was while it was down. Tasks that do not fit into the transaction are
     replaced; those with mounts come first, because a restart costs them most.
@@ -50,10 +51,24 @@ def keep_tasks(tx: Tx, node: Node) -> None:
             if is_active(other) and other.job_iteration == task.job_iteration
         ]
         # A task of a global service has no successor. In other services, the slot is then unused.
-        if (successors or not task.slot) and all(map(is_unassigned, successors)):
+        if (successors or not task.slot) and all(_gives_way(s, task, node) for s in successors):
             for successor in successors:
-                tx.delete(Task, successor.id)
+                if is_unassigned(successor):
+                    tx.delete(Task, successor.id)
+                else:
+                    tx.put(replace(successor, desired_state=TaskState.REMOVE))
             tx.put(replace(task, desired_state=goal(service)))
+
+
+def _gives_way(successor: Task, task: Task, node: Node) -> bool:
+    """Whether it is better to keep `task`, whose `node` returns, than to wait for `successor`."""
+    if is_unassigned(successor):
+        return True
+    if has_local_data(task.spec) or task.volumes:
+        return False  # the successor may have written already, so its files count
+    # A node that said that it shuts down has stopped its containers.
+    has_kept_running = node.status.awaited_until is not None and task.status.boot_id == node.boot_id
+    return has_kept_running and successor.status.state < task.status.state
 
 
 def _is_wanted(view: View, service: Service, task: Task, node: Node) -> bool:

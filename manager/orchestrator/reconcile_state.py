@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from common.model.base import Annotations
 from common.model.cluster import Cluster
+from common.model.extension_labels import LOSS_GRACE
 from common.model.node import Availability, Node, NodeState
 from common.model.service import Service
 from common.model.task import LogDriver, Task, TaskState, TaskStatus
@@ -230,12 +231,14 @@ def deadline(now: dt.datetime, since: dt.datetime, wait: dt.timedelta) -> dt.dat
 def eviction_time(context: ServiceContext, node: Node | None) -> dt.datetime | None:
     """Return the time at which the tasks on `node` are replaced, if the node stays down.
 
-    The service's `loss_grace` says how long a node may be down before that. Return None if the node
-    is not down, or if the time has already come.
+    The service's `loss_grace` says how long a node may be down before that. Without one, only
+    a silent node is awaited. Return None if the node is not down, or if the time has already come.
     """
     if node is None or not node_is_down(node) or node.status.down_since is None:
         return None
     grace = extensions.parse_stored(context.service.spec).loss_grace
+    if node.status.awaited_until and LOSS_GRACE not in context.service.spec.labels:
+        grace = node.status.awaited_until - node.status.down_since
     return deadline(context.now, node.status.down_since, grace)
 
 

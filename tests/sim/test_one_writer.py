@@ -79,7 +79,7 @@ class World(ClusterWorld):
         machine.silence(True)
         view = self.store.view
         await self.until(lambda: view().get(Node, machine.id).status.state is NodeState.DOWN)
-        await asyncio.sleep(5)
+        await asyncio.sleep(15)  # longer than the default grace period
 
     async def until_it_waits(self, service: Service, volume: str) -> None:
         words = f"waits for volume {volume}, until container "

@@ -17,6 +17,7 @@ from common.model.node import NodeDescription
 from common.model.task import NetworkAttachment, Task, TaskState
 from common.protocol.dispatcher import SessionUpdate, Welcome
 from common.wire.message_stream import Stream
+from common.wire.rpc import CONNECT_S, unreachable
 from manager.ca.authority import removed
 from manager.dispatcher.assignments.secret_fetcher import Ask
 from manager.dispatcher.dispatcher import Dispatcher, _no_drivers
@@ -43,6 +44,7 @@ class Machine:
         self.description = NodeDescription(hostname=self.id)
         self.storage: Any = CSIPlugins(world.directory / "csi")
         self.local_volumes: Any = NoLocalVolumes()
+        self.paths: Any = None  # see `Handlers.paths`
         self.boot_id = "first"
         self.wires: list[Wire] = []
         self.unreachable = False
@@ -64,7 +66,7 @@ class Machine:
             rng=self.world.rng,
         )
         handlers = handlers_of(self.engine, self.networks, self.local_volumes)
-        self.agent = Agent(self, host, self.engine, handlers)
+        self.agent = Agent(self, host, self.engine, replace(handlers, paths=self.paths))
         self._running = asyncio.get_running_loop().create_task(self._run())
 
     async def _run(self) -> None:
@@ -129,8 +131,11 @@ class Machine:
         task = asyncio.current_task()
         assert task is not None
         assert not task.cancelling(), "on Python 3.11.2 a timeout would end the agent"
+        if self.unreachable:  # TCP repeats its first packet once within the time limit
+            await asyncio.sleep(1)
         if self.unreachable:
-            await asyncio.sleep(3600)
+            await asyncio.sleep(CONNECT_S - 1)
+            raise unreachable(address, TimeoutError()) from TimeoutError()
         wire = Wire(self.world.rng, self.world.delay_s)
         await asyncio.sleep(self.world.rng.uniform(0, self.world.delay_s))
         self.world.accept(self.id, wire)

@@ -142,7 +142,7 @@ class Assignments:
     def dirty(self) -> bool:
         """Whether `flush` may have something to send."""
         changed = self.feed.dirty or self._fence.dirty or self._routes.dirty
-        return bool(changed or self._dirty or self._new_holds)
+        return bool(changed or self._dirty or self._new_holds or self.index.to_review)
 
     def wants(self) -> list[SecretRequest]:
         """Return the new requests to secret drivers: those that were added since the last call."""
@@ -189,6 +189,7 @@ class Assignments:
         The result also has the tasks whose stop has to wait from now on.
         """
         self._refresh_fence()
+        self._endpoints.refresh_silent_tasks()
         networks = self.feed.drain()
         dirty, self._dirty = self._dirty, {}
         self._unsent, self._marked = {}, {}
@@ -341,11 +342,10 @@ class Assignments:
         before = self.index.is_down(node.id), self.index.boot_of(node.id)
         self.index.nodes[node.id] = node
         self._endpoints.put_node(node)
-        if (self.index.is_down(node.id), node.boot_id) != before:
+        if self.index.is_down(node.id) or before != (False, node.boot_id):
             self._refresh_node(node.id)
 
     def _refresh_node(self, node_id: str) -> None:
-        self._endpoints.refresh_node(node_id)
         for task in self.index.tasks_on(node_id):
             self.index.put(task)
             if self.index.is_down(node_id):
@@ -353,6 +353,7 @@ class Assignments:
             # After a reboot, the node needs the values of driver secrets again.
             if self._provisions.secrets_of(task):
                 self._mark_dirty(task)
+        self._endpoints.refresh_node(node_id)
 
     def _put_service(self, service: Service) -> None:
         old = self.index.services.get(service.id)

@@ -1,5 +1,6 @@
 """Keeps the endpoint table and the route table in step with the store. Does no I/O."""
 
+from common.model import routes
 from common.model.attachment import ContainerAttachment
 from common.model.base import Object
 from common.model.network import Network
@@ -15,6 +16,7 @@ from manager.dispatcher.assignments.endpoint_table import (
     Table,
 )
 from manager.dispatcher.assignments.route_table import RouteTable
+from manager.dispatcher.assignments.silent_tasks import Traffic
 from manager.dispatcher.assignments.task_index import TaskIndex, discard
 from manager.dispatcher.assignments.task_lists import Proxies, possible_proxies
 from manager.specs.node_release import BACKEND_PORTS
@@ -55,6 +57,13 @@ class Endpoints:
             self._show_task(task)
         for id in self._containers_on.get(node_id, ()):
             self._show_container(self._containers[id])
+        if node_id in self._containers_on:
+            self._show_silent_containers()
+
+    def refresh_silent_tasks(self) -> None:
+        """Update the endpoints on silent nodes, which depend on the services' other tasks."""
+        for task in self._index.review():
+            self._show_task(task)
 
     def put_network(self, network: Network) -> None:
         self._networks[network.id] = network
@@ -86,6 +95,7 @@ class Endpoints:
             self._containers_on.setdefault(item.node_id, {})[item.id] = None
         self._containers[item.id] = item
         self._show_container(item)
+        self._show_silent_containers()
 
     def remove(self, old: Object) -> None:
         """Remove the entries of an object. A task or service must be as it was last put."""
@@ -138,9 +148,23 @@ class Endpoints:
 
     def _show_container(self, item: ContainerAttachment) -> None:
         rebooted = item.boot_id != self._index.boot_of(item.node_id)
-        active = not rebooted and not self._index.is_down(item.node_id)
+        active = not rebooted and (not self._index.is_down(item.node_id) or self._is_last(item))
         entries = endpoint_entries.container_entries(item, active=active)
         self._table.replace(_owner(item), entries)
+
+    def _show_silent_containers(self) -> None:
+        for node_id in filter(self._index.is_silent, self._containers_on):
+            for id in self._containers_on[node_id]:
+                self._show_container(self._containers[id])
+
+    def _is_last(self, item: ContainerAttachment) -> bool:
+        """Whether a container is on a silent node, and no working one has any of its names."""
+        names = {item.name, *item.aliases}
+        return self._index.is_silent(item.node_id) and not any(
+            names & {other.name, *other.aliases}
+            for other in self._containers.values()
+            if other.network_id == item.network_id and not self._index.is_down(other.node_id)
+        )
 
     def _count(self, task: Task | None, step: int) -> None:
         """Add the networks of `task` to the counts of its node (`step` 1), or remove them (-1)."""
@@ -175,6 +199,10 @@ class Endpoints:
         if ingress and active and not self._old_nodes:
             ports = endpoint_entries.earlier_ports(task, self._index.services[task.service_id])
         entries = endpoint_entries.task_entries(task, ingress=ingress, active=active, ports=ports)
+        if self._index.traffic.get(task.id) is Traffic.NONE:
+            # A proxy serves its node's visitors even without a daemon, and needs the answers.
+            is_kept = routes.is_proxy(task)
+            entries = [e for e in entries if is_kept and e.topics == {routes.NETWORK_ID}]
         self._table.replace(_owner(task), entries)
         self.routes.task_changed(task)
 

@@ -7,13 +7,14 @@ from common.model.node import Node, NodeState
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.protocol.layer_peers import HOLDERS_MAX
-from manager.dispatcher.assignments import endpoint_entries
+from manager.dispatcher.assignments import endpoint_entries, silent_tasks
+from manager.dispatcher.assignments.silent_tasks import Traffic
 
 _LOOKED_AT = 256  # maximum number of tasks to check, to find nodes that have or pull an image
 
 
 class TaskIndex:
-    """Finds tasks by id, node and service. Only `Assignments` changes it."""
+    """Finds tasks by id, node and service. Only `Assignments` adds and removes them."""
 
     def __init__(self) -> None:
         self.nodes: dict[str, Node] = {}
@@ -22,6 +23,9 @@ class TaskIndex:
         self.unsettled: set[str] = set()  # tasks that start or stop on nodes that are not down
         self._of_node: dict[str, dict[str, None]] = {}
         self._of_service: dict[str, dict[str, None]] = {}
+        self._silent: dict[str, dict[str, None]] = {}  # service id -> its tasks on silent nodes
+        self.traffic: dict[str, Traffic] = {}  # for these tasks, as of the last `review`
+        self.to_review: dict[str, None] = {}  # service ids
 
     def put(self, task: Task) -> None:
         """Add or replace a task. Call this again when its node goes down or returns."""
@@ -32,12 +36,43 @@ class TaskIndex:
             self.unsettled.add(task.id)
         else:
             self.unsettled.discard(task.id)
+        self._note(task, is_silent=self.is_silent(task.node_id) and task.status.state.on_node)
 
     def remove(self, task: Task) -> None:
         del self.tasks[task.id]
         discard(self._of_node, task.node_id, task.id)
         discard(self._of_service, task.service_id, task.id)
         self.unsettled.discard(task.id)
+        self._note(task, is_silent=False)
+
+    def _note(self, task: Task, *, is_silent: bool) -> None:
+        if is_silent:
+            self._silent.setdefault(task.service_id, {})[task.id] = None
+        elif task.service_id in self._silent:
+            discard(self._silent, task.service_id, task.id)
+            self.traffic.pop(task.id, None)
+        if task.service_id in self._silent:
+            self.to_review[task.service_id] = None
+
+    def review(self) -> Iterator[Task]:
+        """Update `traffic`, once for many changes. Yield the tasks for which it has changed."""
+        services, self.to_review = self.to_review, {}
+        for service_id in services:
+            every = (self.tasks[id] for id in self._of_service.get(service_id, ()))
+            is_served = any(map(self._is_working, every))
+            slots: dict[int | str, list[Task]] = {}
+            for task in () if is_served else self.tasks_of_service(service_id):
+                slots.setdefault(task.slot or task.node_id, []).append(task)
+            for task in (self.tasks[id] for id in self._silent.get(service_id, ())):
+                node, slot = self.nodes[task.node_id], slots.get(task.slot, ())
+                found = silent_tasks.traffic(task, node, slot, is_served=is_served)
+                if found is not self.traffic.get(task.id):
+                    self.traffic[task.id] = found
+                    yield task
+
+    def is_silent(self, node_id: str) -> bool:
+        """Whether the node is down, but has not said that it stops its containers."""
+        return node_id in self.nodes and self.nodes[node_id].status.awaited_until is not None
 
     def is_down(self, node_id: str) -> bool:
         return node_id not in self.nodes or self.nodes[node_id].status.state is NodeState.DOWN
@@ -46,7 +81,10 @@ class TaskIndex:
         return self.nodes[node_id].boot_id if node_id in self.nodes else ""
 
     def serves(self, task: Task) -> bool:
-        """Whether the task can receive requests."""
+        """Whether the task gets new requests."""
+        return self._is_working(task) or self.traffic.get(task.id) is Traffic.ALL
+
+    def _is_working(self, task: Task) -> bool:
         boot_id = self.boot_of(task.node_id)
         return endpoint_entries.serving(task, boot_id) and not self.is_down(task.node_id)
 

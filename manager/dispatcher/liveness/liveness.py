@@ -40,6 +40,10 @@ from manager.dispatcher.liveness.start_patience import StartingNodes
 SILENT_BEATS = 1.5  # a node counts as silent after this many heartbeat periods without a message
 BUSY_S = 60.0  # for this many seconds, a silent node gets more time if it accepts connections
 TURN_S = 0.01  # to start all sessions, a new leader may need this many seconds per node
+# Tasks are replaced only after this many seconds of silence: a fault of 10 s, the heartbeat period
+# before it, and the time for a new session after it.
+REPLACE_S = 13.0
+DEFAULT_PERIOD_S = 1.0
 RATE_COUNT = 3
 # Number of messages per second that one node may send on average. They use a few hundredths of a
 # CPU core. Agents do not need to send more, because they wait until each report is committed.
@@ -168,6 +172,14 @@ class Liveness:
     def grace_s(self) -> float:
         """Return the number of seconds after which a silent node is usually lost."""
         return MISSED_BEATS * self.period_s
+
+    @property
+    def loss_grace_s(self) -> float:
+        """Return for how many seconds a lost node keeps its tasks, unless their service says.
+
+        A period below the default asks for a quick replacement.
+        """
+        return max(REPLACE_S - self.grace_s, 0.0) if self.period_s >= DEFAULT_PERIOD_S else 0.0
 
     @property
     def wake_at(self) -> float | None:

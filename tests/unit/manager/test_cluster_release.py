@@ -131,11 +131,15 @@ def test_the_cluster_is_the_first_object_of_a_snapshot() -> None:
 # These fields are missing only for a moment. A node's next session writes `Listener`, `Volumes`,
 # `Checks` and `Description` again. The cluster's next change to a new release writes `Release`
 # again. An agent reports `ImageVolumes` again when it gets its task without them.
+# `AwaitedUntil` and `ReachedBy` describe one absence of a node, which an older leader treats in its
+# own way.
 WRITTEN_AGAIN = {
     ("cluster", "Release"),
     ("node", "Listener"),
     ("node", "Volumes"),
     ("node", "Checks"),
+    ("node", "Status.AwaitedUntil"),
+    ("node", "Status.ReachedBy"),
     ("node", "Description.Addresses4"),
     ("task", "Status.ImageVolumes"),
 }
