@@ -33,10 +33,11 @@ WATCHED = ("--update-monitor", "100ms")
 
 
 @pytest.fixture(scope="module")
-def booted(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def booted(cluster: Cluster) -> Iterator[Cluster]:
     """Start three machines without a cluster. The first one has a storage plugin."""
     cluster.boot(3)
-    first, data = cluster.machines[0], tmp_path_factory.mktemp("storage")
+    first, data = cluster.machines[0], cluster.directory / "storage"
+    data.mkdir()
     socket = first.run_dir / "csi" / "fake.sock"
     with first.popen([sys.executable, "-P", fake_csi.__file__, str(socket), str(data)]) as plugin:
         yield cluster

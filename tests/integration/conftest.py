@@ -17,6 +17,7 @@ from lab import leaks
 from lab.cluster import Cluster
 from lab.machine import Machine
 from tests.support.fake_node import RUNTIME
+from tests.support.hidden_files import hide_from_machines
 
 _LOOP_CTL_ADD = 0x4C80  # from the kernel's header linux/loop.h
 
@@ -26,6 +27,7 @@ COUNTERS = ("shoal_network_differences", "shoal_network_repairs", "shoal_dispatc
 # These files take a minute or more. They start first, so that shorter ones fill the remaining time.
 LONG = (
     "test_real_deployments.py",
+    "test_unchanged_projects.py",
     "test_chaos.py",
     "test_cluster_formation.py",
     "test_docker_cli.py",
@@ -51,6 +53,28 @@ LONG = (
 )
 # These start no lab, and most take a few seconds. They come last, so that all workers end together.
 SHORT = ("test_engine_", "test_oci_")
+# The machines of these files and directories see `tmp_path`, because the tests run programs from it
+# there. All others share files with their machines only through `cluster.directory`.
+SHARE_TMP_PATH = {
+    "migrate",
+    "test_alerts.py",
+    "test_api_socket.py",
+    "test_changing_machines.py",
+    "test_database_backups.py",
+    "test_delivery_recipes.py",
+    "test_docker_buildkit.py",
+    "test_docker_containers.py",
+    "test_dockerfiles.py",
+    "test_lasting_sockets.py",
+    "test_main_job.py",
+    "test_migrate.py",
+    "test_monitoring.py",
+    "test_other_clients.py",
+    "test_restore_bad_days.py",
+    "test_role_finder.py",
+    "test_systemd.py",
+    "test_uninstall.py",
+}
 REFUSED = "(mounts of images need|cgroup_root needs) the built-in|runtime .* needs --userns=host"
 
 
@@ -115,15 +139,20 @@ def network_differences(machine: Machine) -> list[str]:
 
 
 @pytest.fixture(scope="module")
-def cluster(request: pytest.FixtureRequest, lab_allowed: None) -> Iterator[Cluster]:
+def cluster(
+    request: pytest.FixtureRequest, lab_allowed: None, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Cluster]:
     """Start three machines with daemons that are in no cluster.
 
-    After the tests, check that nothing of the machines remains.
+    They see neither `tmp_path` nor examples/. After the tests, check that nothing of them remains.
     """
     prefix = f"t{os.getpid()}-{request.module.__name__.rpartition('.')[2][5:17].replace('_', '-')}"
     before = leaks.snapshot(prefix)
     cluster = Cluster(prefix, settings=getattr(request.module, "SETTINGS", None))
     cluster.down()
+    if SHARE_TMP_PATH.isdisjoint(request.path.parts[-2:]):
+        examples = request.config.rootpath / "examples"
+        hide_from_machines(cluster, tmp_path_factory.getbasetemp(), examples)
     try:
         yield cluster
     finally:

@@ -49,8 +49,8 @@ def world(cluster, tmp_path_factory):
     directory = tmp_path_factory.mktemp("internet")
     etc = {"resolv.conf": f"nameserver {edge}\n", "hosts": f"127.0.1.1 {' '.join(ZONES)}\n"}
     for name, text in etc.items():
-        (directory / name).write_text(text)
-        machine.exec("mount", "--bind", str(directory / name), f"/etc/{name}")
+        (machine.directory / name).write_text(text)
+        machine.replace_file(f"/etc/{name}", str(machine.directory / name))
 
     def get(url):
         scheme, host, path, *_ = urlsplit(url)

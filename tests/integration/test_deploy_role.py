@@ -137,8 +137,8 @@ def test_the_role_deploy_works_in_its_stack_as_an_admin_does(cluster: Cluster, t
     machine = cluster.machines[0]
     cluster.load(images.web_archive(tmp_path, 1))
     machine.api.post("/images/web:1/tag", repo=IMAGE.removesuffix(":1"), tag="1")
-    (tmp_path / "backups").mkdir()
-    root(cluster, "backup", "enable", f"{tmp_path}/backups", "--kit", f"{tmp_path}/kit")
+    (backups := cluster.directory / "backups").mkdir()
+    root(cluster, "backup", "enable", str(backups), "--kit", f"{tmp_path}/kit")
     holders = {role: holder(cluster, tmp_path / role, role) for role in STACKS}
 
     def typed(role: str, command: str) -> tuple[int, str]:

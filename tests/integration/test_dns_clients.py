@@ -105,8 +105,8 @@ class Site:
 
 
 @pytest.fixture(scope="module")
-def site(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    directory = tmp_path_factory.mktemp("dns")
+def site(cluster: Cluster) -> Iterator[Site]:
+    (directory := cluster.directory / "dns").mkdir(parents=True)
     (directory / "nginx.conf").write_text(NGINX)
     (directory / "resolv.conf").write_text(
         "nameserver 127.53.0.1\nsearch corp.test\noptions edns0\n"

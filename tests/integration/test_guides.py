@@ -71,8 +71,10 @@ def run(cluster, directory, command):
         "RUN_DIR": machine.run_dir,
         "SSH_AUTH_SOCK": cluster.directory / "ssh-agent",
     }
-    words = ["env", "-i", f"--chdir={directory}", *(f"{k}={v}" for k, v in variables.items())]
-    machine.run([*words, "sh", "-ec", command], deadline_s=180, stdin=b"")
+    # Only requests to localhost are sent on the machine, which does not have the reader's files.
+    place, start = (machine, "/") if "busybox wget" in command else (cluster.switch, directory)
+    words = ["env", "-i", f"--chdir={start}", *(f"{k}={v}" for k, v in variables.items())]
+    place.run([*words, "sh", "-ec", command], deadline_s=180, stdin=b"")
 
 
 @pytest.fixture(scope="module")

@@ -255,7 +255,8 @@ def test_a_build_that_fails_or_is_cancelled_changes_nothing(project: Project) ->
 
     # The machine seems to have 64 MB left, and the shell doubles a text until it has 256 MB.
     with_stage("text=x; while [ ${#text} -lt 200000000 ]; do text=$text$text; done")
-    small = project.write("meminfo", "MemTotal: 999999 kB\nMemAvailable: 65536 kB\n")
+    small = project.via.directory / "meminfo"
+    small.write_text("MemTotal: 999999 kB\nMemAvailable: 65536 kB\n")
     with mounted(project.via, "/proc/meminfo", "--bind", str(small)):
         assert "out of memory" in project.deploy(code=1)
     assert [service["Spec"] for service in project.via.api.get("/services")] == [before]

@@ -157,12 +157,13 @@ class Shop:
         self.via = cluster.machines[0]
         self._program = program
         self._file = COMPOSE_FILE if program == SHOAL else home / "docker.yaml"
-        (home / "backups").mkdir()  # all lab machines see it, as if it were on a file server
+        backups = cluster.directory / f"backups-{home.name}"
+        backups.mkdir()  # all lab machines see it, as if it were on a file server
         self._variables = {
             "PATH": os.environ["PATH"],
             "HOME": str(home),
             "SHOP_PORT": str(port),
-            "BACKUP_DIR": str(home / "backups"),
+            "BACKUP_DIR": str(backups),
         }
 
     def run(self, *arguments: str, data: str = "") -> str:

@@ -16,6 +16,7 @@ from common.version import VERSION
 from lab.api import wait_until
 from lab.cluster import Cluster
 from lab.machine import Machine
+from tests.support.hidden_files import laptop_directory
 from tests.support.mac import as_mac
 
 PROJECT = Path(__file__).parents[2]
@@ -60,7 +61,7 @@ class Laptop:
     """Runs `shoal` outside all machines, as on a Mac, with an ssh configuration of its own."""
 
     def __init__(self, cluster: Cluster) -> None:
-        self.home = cluster.directory / "laptop"
+        self.home = laptop_directory(cluster)
         self._switch = cluster.switch
         settings = (
             f"IdentityFile {self.home}/key\nIdentitiesOnly yes\nIdentityAgent none\n"
@@ -73,7 +74,9 @@ class Laptop:
         _write(self.home, {"bin/ssh": ssh}, 0o755)
         _new_key(self.home / "key")
 
-    def start(self, *words: str, change: str = "") -> subprocess.Popen[str]:
+    def start(
+        self, *words: str, change: str = "", directory: Path | None = None
+    ) -> subprocess.Popen[str]:
         """Start `shoal` in a process group of its own. The Python code `change` runs before it."""
         program = f"{as_mac()}\n{change}\nfrom cli.main import main; main()"
         command = ["env", "--default-signal=INT", sys.executable, "-u", "-c", program, *words]
@@ -85,7 +88,7 @@ class Laptop:
             "PYTHONPATH": str(PROJECT),
         }
         return subprocess.Popen(
-            self._switch.enter(command, self.home),
+            self._switch.enter(command, directory or self.home),
             env=environment,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -94,9 +97,16 @@ class Laptop:
             start_new_session=True,
         )
 
-    def shoal(self, *words: str, typed: str = "", code: int = 0, change: str = "") -> str:
+    def shoal(
+        self,
+        *words: str,
+        typed: str = "",
+        code: int = 0,
+        change: str = "",
+        directory: Path | None = None,
+    ) -> str:
         """Run `shoal` with the input `typed`, check its exit code, and return all its output."""
-        process = self.start(*words, change=change)
+        process = self.start(*words, change=change, directory=directory)
         said = process.communicate(typed)[0]
         assert process.returncode == code, said
         return said
@@ -134,6 +144,7 @@ def rent(machine: Machine, laptop: Laptop) -> None:
     }
     _write(home / "bin", {name: f"#!/bin/sh\n{text}\n" for name, text in programs.items()}, 0o755)
     _new_key(home / "host_key")
+    shutil.copy(laptop.home / "key.pub", home)
     settings = (
         f"HostKey {home}/host_key\nAuthorizedKeysFile /run/%u.pub /run/key.pub\nStrictModes no\n"
         f"PidFile {home}/sshd.pid\nPasswordAuthentication no\nSetEnv PATH={home}/bin:{_PATH}\n"
@@ -148,7 +159,7 @@ def rent(machine: Machine, laptop: Laptop) -> None:
         mount -t tmpfs -o mode=755 tmpfs /run
         [ ! -d /var/lib/shoal ] || mount -t tmpfs tmpfs /var/lib/shoal
         mkdir -p /run/sshd /var/empty
-        install -m 644 {laptop.home}/key.pub /run/key.pub
+        install -m 644 {home}/key.pub /run/key.pub
         {sshd} -f {home}/sshd_config -E {home}/sshd.log </dev/null >/dev/null 2>&1
     """
     machine.exec("sh", "-ec", script)
