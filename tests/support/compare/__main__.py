@@ -24,6 +24,7 @@ from lab import images
 from lab.cluster import Cluster
 from lab.namespaces import LabError
 from tests.support.compare import KINDS, RECORDED
+from tests.support.hidden_files import hide_from_machines
 
 
 class Pair:
@@ -108,7 +109,7 @@ def main() -> int:
             sys.exit(f"dockerd is {version}: put one of release 28 or newer first on the PATH")
         kinds = {name: KINDS[name] for name in given.kind or KINDS}
         shoal = {
-            size: _start(stack, Cluster(f"compare{os.getpid()}-s{size}"), size)
+            size: _start(stack, hide_from_machines(Cluster(f"compare{os.getpid()}-s{size}")), size)
             for size in {kind.MACHINES for kind in kinds.values()}
         }
         pairs = {name: Pair(kind, docker, shoal[kind.MACHINES]) for name, kind in kinds.items()}

@@ -9,7 +9,7 @@ import random
 from dataclasses import dataclass, field
 from typing import Any
 
-Service = dict[str, Any]
+from tests.support.compare.single_host import Service, add_habits, write_habits
 
 _CONDITIONS = {
     "started": "service_started",
@@ -25,7 +25,12 @@ _SOURCES: dict[str, dict[str, Any]] = {
     "build and image": {"build": "app", "image": _IMAGE},
     "image of another": {"image": _IMAGE},
 }
-DOCKERFILE = "FROM box:1\nARG FLAVOUR=plain\nENV FLAVOUR=$FLAVOUR\nCOPY code /code\n"
+DOCKERFILE = """FROM box:1
+ENTRYPOINT ["env", "ENTRYPOINT=ran"]
+ARG FLAVOUR=plain
+ENV FLAVOUR=$FLAVOUR
+COPY code /code
+"""
 _HEALTH = {
     "test": ["CMD", "test", "-e", "/tmp/ready"],
     "start_period": "5m",
@@ -73,6 +78,7 @@ class Project:
 def generate(seed: int) -> dict[str, Any]:
     dice = random.Random(seed)
     services = _services(dice)
+    add_habits(dice, services)
     return {"services": services, "steps": _steps(dice, services)}
 
 
@@ -149,6 +155,8 @@ def _steps(dice: random.Random, services: dict[str, Service]) -> list[list[list[
             first = []
         if kind == "code":
             steps.append([["code", "", good := number]])
+        elif kind in ("value", "label") and "mount" in services[name] and dice.random() < 0.7:
+            steps.append([["settings", name, number]])
         elif kind in ("value", "label"):
             steps.append([[kind, name, number]])
         elif kind == "same":
@@ -191,10 +199,13 @@ def second_name(name: str, service: Service) -> str:
 
 
 def compose_file(project: Project) -> dict[str, Any]:
-    """Return the content of compose.yaml. It needs the variables STACK and WITNESS."""
+    """Return the content of compose.yaml. Its variables are STACK, WITNESS, ABSOLUTE and PORT."""
     services = {name: _service(project, name) for name in project.services}
-    volumes = {one["volume"]: None for one in project.services.values() if "volume" in one}
-    return {"services": services} | ({"volumes": volumes} if volumes else {})
+    present = project.services.values()
+    volumes = {one["volume"]: None for one in present if one.get("volume", "").isalpha()}
+    networks = {one["bridge"]: {"driver": "bridge"} for one in present if "bridge" in one}
+    sections = {"services": services, "volumes": volumes, "networks": networks}
+    return {key: section for key, section in sections.items() if section}
 
 
 def _service(project: Project, name: str) -> dict[str, Any]:
@@ -218,7 +229,7 @@ def _service(project: Project, name: str) -> dict[str, Any]:
     if "label" in service:
         found["labels"] = {"example.label": service["label"]}
     if "volume" in service:
-        found["volumes"].append(f"{service['volume']}:/data")
+        found["volumes"].append(f"{service['volume']}:/data".removeprefix(":"))
     if service.get("name") == "alias":
         found["networks"] = {"default": {"aliases": [second_name(name, service)]}}
     elif "name" in service:
@@ -231,4 +242,5 @@ def _service(project: Project, name: str) -> dict[str, Any]:
     deploy = {"replicas": service.get("replicas"), "labels": labels}
     if any(deploy.values()):
         found["deploy"] = {key: value for key, value in deploy.items() if value}
+    write_habits(name, service, found)
     return found

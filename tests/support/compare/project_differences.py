@@ -35,6 +35,7 @@ def compare(case: dict[str, Any], compose: dict[str, Seen], shoal: dict[str, See
                 right.get(key) != seen.get(key)
                 and _is_certain(key, project, right, seen, after_failure=before[1]["exit"] != 0)
                 and not _is_named(key, output)
+                and not _follows_edited_file(key, project, before[0])
             ):
                 line = (
                     f"deployment {step}: {key}: expected: {right.get(key)}; Shoal: {seen.get(key)}"
@@ -85,6 +86,13 @@ def _is_certain(key: str, project: Project, right: Seen, seen: Seen, after_failu
         has_need = project.runs_once(name) or (kind == "began" and "restarts_with" in service)
         return has_need or len(seen.get(key, ())) >= len(right.get(key, ()))
     return True
+
+
+def _follows_edited_file(key: str, project: Project, before: Project) -> bool:
+    """Whether `key` tells of a new task for an edited file. Compose keeps the old container."""
+    kind, name, *_ = *key.split(), ""
+    new, old = (one.services.get(name, {}).get("settings") for one in (project, before))
+    return kind in ("began", "order") and new != old
 
 
 def _is_named(key: str, output: str) -> bool:

@@ -1,6 +1,7 @@
 """Deploys a case of `compose_files` with Compose or Shoal, and returns what its programs see."""
 
 import contextlib
+import itertools
 import secrets
 import subprocess
 import sys
@@ -17,8 +18,10 @@ from lab.machine import Machine
 from tests.support.compare import compose_files
 from tests.support.compare.compose_files import Project, generate
 from tests.support.compare.project_differences import compare
+from tests.support.compare.single_host import PROBES
 from tests.support.compare.witness import Event, Witness
 from tests.support.docker_cli import NEWEST, Docker
+from tests.support.hidden_files import laptop_directory
 
 __all__ = ["MACHINES", "compare", "generate", "observe", "smaller", "text"]
 
@@ -26,6 +29,7 @@ MACHINES = 3
 _UP = "compose up -d --build --wait --remove-orphans --pull never"
 _DEPLOY = "stack deploy --build --resolve-image never"
 _TASK = "com.docker.swarm.task.id"
+_PORTS = itertools.cycle(range(10_000, 20_000))
 
 
 def text(case: dict[str, Any]) -> str:
@@ -49,9 +53,11 @@ def smaller(case: dict[str, Any]) -> Iterator[dict[str, Any]]:
 
 def observe(case: dict[str, Any], cluster: Cluster, *, is_oracle: bool) -> dict[str, Any]:
     """Return what was seen at each deployment. Several cases can use one cluster at a time."""
+    laptop_directory(cluster).mkdir(exist_ok=True)
     with (
-        tempfile.TemporaryDirectory(dir=cluster.directory) as home,
-        Witness(Path(home, "witness")) as witness,
+        tempfile.TemporaryDirectory(dir=laptop_directory(cluster)) as home,
+        tempfile.TemporaryDirectory(dir=cluster.directory) as shared,
+        Witness(Path(shared, "witness")) as witness,
     ):
         stack = _Stack(cluster, Path(home), witness, is_oracle=is_oracle)
         try:
@@ -80,7 +86,6 @@ class _Stack:
     def __init__(self, cluster: Cluster, home: Path, witness: Witness, *, is_oracle: bool) -> None:
         self._cluster, self._witness, self._is_oracle = cluster, witness, is_oracle
         self._name, self._directory = f"p{secrets.token_hex(4)}", home / "project"
-        (self._directory / "app").mkdir(parents=True)
         program = NEWEST if is_oracle else Path(sys.executable).with_name("shoal")
         self._client = Docker(str(program), cluster.machines[0], home)
         self._client.env |= {
@@ -91,6 +96,8 @@ class _Stack:
             "DOCKER_BUILDKIT": "0",
             "STACK": self._name,
             "WITNESS": str(witness.directory),
+            "ABSOLUTE": str(home / "absolute"),
+            "PORT": str(next(_PORTS)),
         }
 
     def deploy(self, project: Project, number: int) -> dict[str, Any]:
@@ -126,7 +133,9 @@ class _Stack:
         }
         for name, service in project.services.items():
             files[f"{name}.env"] = f"VALUE={service.get('value', '1')}\n"
+            files[f"settings/{name}/value"] = f"{service.get('settings', '1')}\n"
         for name, content in files.items():
+            (self._directory / name).parent.mkdir(parents=True, exist_ok=True)
             (self._directory / name).write_text(content)
         self._witness.set_outage(project.outage)
 
@@ -181,12 +190,26 @@ class _Stack:
                 seen.setdefault(f"files {one.service}", []).append(
                     " ".join(one.run("ls /data|cat"))
                 )
+            for key, effect in self._probe(one, project.services.get(one.service, {})):
+                seen.setdefault(f"{key} {one.service}", []).append(effect)
             for name in names:
                 url = f"http://{name.replace('${STACK}', self._name)}:8000/"
                 answer = one.run(f"timeout 20 wget -qO- {url} 2>/dev/null") or ["nobody"]
                 if answer[0] not in (answers := seen.setdefault(f"name {name}", [])):
                     answers.append(answer[0])
         return {key: sorted(values) for key, values in seen.items()}
+
+    def _probe(self, container: _Container, service: dict[str, Any]) -> Iterator[tuple[str, str]]:
+        """Yield the keys that `single_host` gave the service, each with its effect."""
+        for key in PROBES.keys() & service.keys():
+            yield key, " ".join(container.run(PROBES[key]))
+        if "loopback_port" in service:
+            machine, switch = container.machine, self._cluster.switch
+            for place, address in ((machine, "127.0.0.1"), (switch, machine.ip)):
+                url = f"http://{address}:{self._client.env['PORT']}/"
+                done = place.run(["timeout", "20", "busybox", "wget", "-qO-", url], check=False)
+                side = "inside" if place is machine else "outside"
+                yield "loopback_port", f"from {side}: {done.stdout.decode().strip() or 'nobody'}"
 
 
 def _starts(project: Project, events: list[Event], first: int) -> dict[str, list[str]]:
