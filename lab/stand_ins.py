@@ -89,7 +89,7 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True):
 
 def shop() -> list[Path]:
     """Return the archives of all images of `examples/shop`. Raises LabError."""
-    return [cached(recipe(), cache_directory()) for recipe in (_nginx, _python, _postgres, _redis)]
+    return [cached(recipe(), cache_directory()) for recipe in (nginx, _python, postgres, _redis)]
 
 
 def cache_directory() -> Path:
@@ -102,7 +102,7 @@ def cached(recipe: Recipe, cache: Path) -> Path:
     base = images.base_layer()
     stamps = [(path, (stat := path.stat()).st_size, stat.st_mtime) for path in copied]
     digest = hashlib.sha256(base + repr((recipe, stamps)).encode()).hexdigest()
-    stem = recipe.name.replace(":", "-")
+    stem = recipe.name.replace(":", "-").replace("/", "-")
     path = cache / f"{stem}-{digest[:16]}.tar"
     if path.exists():
         return path
@@ -120,11 +120,11 @@ def cached(recipe: Recipe, cache: Path) -> Path:
     return path
 
 
-def _nginx() -> Recipe:
+def nginx() -> Recipe:
     return Recipe(
         name="nginx:1.28-alpine",
         programs=[_installed("usr/sbin/nginx", "nginx-light")],
-        written={"etc/nginx/nginx.conf": File(_NGINX_CONF.encode()), **_user("nginx", 101)},
+        written={"etc/nginx/nginx.conf": File(_NGINX_CONF.encode()), **user_files("nginx", 101)},
         directories=("etc/nginx/conf.d", "run", "var/lib/nginx", "var/log/nginx"),
         config={
             "Cmd": ["nginx", "-g", "daemon off;"],
@@ -149,7 +149,7 @@ def _python() -> Recipe:
     )
 
 
-def _postgres() -> Recipe:
+def postgres() -> Recipe:
     home = _installed("usr/lib/postgresql/*/bin/postgres", "postgresql").parents[1]
     share = Path("/usr/share/postgresql", home.name)
     programs = "postgres initdb pg_ctl createdb psql pg_isready pg_basebackup pg_dump pg_dumpall"
@@ -165,7 +165,7 @@ def _postgres() -> Recipe:
             *_files(one for one in share.iterdir() if one.name not in ("man", "extension")),
             *sorted(share.glob("extension/plpgsql*")),
         ],
-        written=_entrypoint(_POSTGRES_ENTRYPOINT) | _user("postgres", 999),
+        written=_entrypoint(_POSTGRES_ENTRYPOINT) | user_files("postgres", 999),
         directories=(
             data[1:],
             "var/run/postgresql",
@@ -188,7 +188,7 @@ def _redis() -> Recipe:
     return Recipe(
         name="redis:7",
         programs=[_SETPRIV, *programs],
-        written=_entrypoint(_REDIS_ENTRYPOINT) | _user("redis", 999),
+        written=_entrypoint(_REDIS_ENTRYPOINT) | user_files("redis", 999),
         directories=("data",),
         config={
             "Entrypoint": [_ENTRYPOINT],
@@ -224,6 +224,6 @@ def _entrypoint(script: str) -> dict[str, File]:
     return {f"usr/local/bin/{_ENTRYPOINT}": File(script.encode(), 0o755)}
 
 
-def _user(name: str, id: int) -> dict[str, File]:
+def user_files(name: str, id: int) -> dict[str, File]:
     lines = {"etc/passwd": f"{name}:x:{id}:{id}::/:/bin/sh\n", "etc/group": f"{name}:x:{id}:\n"}
     return {path: File((images.ETC[path] + line).encode()) for path, line in lines.items()}
