@@ -11,6 +11,7 @@ from common.clock import Clock
 from common.config import DaemonConfig
 from common.csi.client import CSIPlugins
 from common.model.node import NodeDescription, TLSInfo
+from common.model.routes import NETWORK_ID
 from common.model.task import Task
 from common.protocol.layer_peers import ImagePeer
 from node.host.node_description import describe
@@ -141,7 +142,7 @@ def _handlers(
             lambda task, progress: backup_tasks().do(task, progress),
         ),
         holders=ImagePeerDirectory(),
-        proxy=NodeProxy(config.run_dir / "proxy"),
+        proxy=NodeProxy(config.run_dir / "proxy", partial(worker.networks.node_at, NETWORK_ID)),
         sockets=ApiSockets(config.run_dir / "api", membership.connect_task),
     )
 

@@ -22,7 +22,7 @@ from worker.proxy.node_proxy import SETTLE_S
 pytestmark = [pytest.mark.root, pytest.mark.timeout(300)]
 
 # Arguments: the seconds before it listens at each of two ports, and the address. A PUT lasts until
-# the client sends its body.
+# the client sends its body, and a POST begins a stream.
 PROGRAM = """
 import os, signal, socket, sys, threading, time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -36,6 +36,13 @@ class Handler(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(body)
     do_HEAD = do_PUT = do_GET
+    def do_POST(self):
+        self.send_response_only(101 if "Upgrade" in self.headers else 200)
+        for name in "Connection", "Upgrade", "Content-Type":
+            if name in self.headers:
+                self.send_header(name, self.headers[name])
+        self.end_headers()
+        self.rfile.read()
 signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
 ThreadingHTTPServer.request_queue_size = 512
 for port in 8000, 8001:
@@ -142,6 +149,29 @@ def test_requests_in_flight_outlast_an_update_a_reload_and_a_removal(lab: Cluste
         time.sleep(1)
         assert last() == b"version 2"
     wait_until(lambda: not running(lab, "slow_web"), "the last task has stopped", 60)
+
+
+def test_a_stop_first_update_waits_for_requests_but_not_for_streams(lab: Cluster) -> None:
+    web = app("feed")
+    web["deploy"]["update_config"]["order"] = "stop-first"
+    deploy(lab, "feed", services={"web": web})
+    answers(lab, "feed.test", "version 1")
+    client = clients(lab)[1]
+    with (
+        client.connect("feed.test") as events,
+        client.connect("feed.test") as tunnel,
+        slow_request(client, "feed.test") as complete,
+    ):
+        start = b"POST / HTTP/1.1\r\nHost: feed.test\r\n"
+        events.sendall(start + b"Content-Type: text/event-stream\r\n\r\n")
+        tunnel.sendall(start + b"Connection: upgrade\r\nUpgrade: chat\r\n\r\n")
+        assert [one.recv(1000).split()[1] for one in (events, tunnel)] == [b"200", b"101"]
+        deploy(lab, "feed", "--detach", services={"web": web | {"environment": {"VERSION": "2"}}})
+        for one in (events, tunnel):
+            with contextlib.suppress(ConnectionResetError):
+                assert one.recv(1000) == b""
+        assert complete() == b"version 1"
+        answers(lab, "feed.test", "version 2")
 
 
 def test_a_program_that_listens_at_its_host_name_is_reached(lab: Cluster) -> None:

@@ -7,8 +7,10 @@ import asyncio
 import contextlib
 import os
 import shutil
+import struct
 from collections.abc import Mapping
 from pathlib import Path
+from socket import SO_PEERCRED, SOL_SOCKET
 
 from common.errors import Unavailable
 from common.wire import transports
@@ -56,6 +58,14 @@ class Control:
         """Return the facts of the current worker, such as its description. Raises Unavailable."""
         lines = (await self.ask("show info")).splitlines()
         return {name.lower(): value for name, _, value in (one.partition(": ") for one in lines)}
+
+    async def pid(self) -> int:
+        """Return the process id of HAProxy's master, as this node sees it. Raises OSError."""
+        async with asyncio.timeout(ANSWER_S):
+            _, writer = await self._connect("master")
+        with contextlib.closing(writer):
+            peer = writer.get_extra_info("socket").getsockopt(SOL_SOCKET, SO_PEERCRED, 12)
+        return int(struct.unpack("3i", peer)[0])
 
     async def ask(self, text: str, socket: str = "admin") -> str:
         """Send one command, and return the answer. Raises Unavailable."""

@@ -32,6 +32,10 @@ from worker.proxy.plan import (
 
 CONFIG = "haproxy.cfg"
 KEEP_ALIVE_S = 75  # longer than the 60 s after which most load balancers close idle connections
+# Each of four attempts outlasts the kernel's SYN at 3 s, and all of them an outage of 10 s.
+# More and shorter attempts would delay the error for a closed port, by a second each.
+CONNECT_S = 3.2
+STREAM_NICE = 1  # marks event streams; `show sess` prints a session's priority, but no headers
 HEADERS_MAX = 1000
 # A buffer holds 64 KiB of headers, 8 more bytes for each, and the 1,024 bytes of `tune.maxrewrite`.
 BUFFER_BYTES = 74 * 1024
@@ -48,7 +52,7 @@ _FIXED = f"""\
 
 defaults plain
   mode http
-  timeout connect 2s
+  timeout connect {CONNECT_S * 1000:.0f}ms
   timeout http-request 30s
   timeout http-keep-alive {KEEP_ALIVE_S}s
   timeout client 5m
@@ -125,7 +129,8 @@ _FRONTEND = f"""\
 "%[path,field(4,/)].%[str(thumbprint),map({map_path("acme")})]" if challenge token account
   http-request set-header Connection close if METH_HEAD {{ hdr(user-agent) {PROBE_AGENT} }}
   http-request set-var(txn.host) req.fhdr(host),field(1,:/),rtrim(.),lower
-  http-request set-var(txn.path) path"""
+  http-request set-var(txn.path) path
+  http-response set-nice {STREAM_NICE} if {{ res.hdr(content-type) -m beg text/event-stream }}"""
 
 _TRUST = f"""\
   acl trusted var(sess.trusted) -m found

@@ -29,6 +29,7 @@ from worker.proxy import container, haproxy_config, plan, statistics
 from worker.proxy.control import Control, NotRunning
 from worker.proxy.plan import State, Wanted
 from worker.proxy.route_table import Checked, RouteTable
+from worker.proxy.task_checks import TaskChecks
 
 log = logging.getLogger(__name__)
 
@@ -52,7 +53,8 @@ class _Worker(msgspec.Struct, frozen=True, kw_only=True):
 class NodeProxy:
     """This node's proxy, whether one runs or not."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, node_of: Callable[[str], str] = str) -> None:
+        """`node_of` returns the id of the node that has the task with an address."""
         self.control = Control(directory)
         self.lags = False  # whether HAProxy may be running with an older table
         self._failures = LastingFailures()
@@ -65,6 +67,7 @@ class NodeProxy:
         self._is_known = asyncio.Event()  # whether a manager has sent the table
         self._changed = asyncio.Event()
         self._settled = asyncio.Event()  # whether HAProxy has the table, or cannot get it now
+        self._checks = TaskChecks(node_of, self._changed.set)
 
     @property
     def warnings(self) -> tuple[str, ...]:
@@ -100,9 +103,16 @@ class NodeProxy:
 
     async def run(self) -> None:
         """Send changes to HAProxy until cancelled."""
-        await self._is_known.wait()
+        if not self._saved.exists():
+            await self._is_known.wait()
         async with self._lock:
             self._worker = await read_in_thread(self._read_saved)
+        self._changed.set()
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._checks.run(self.control), name="checks of routed tasks")
+            await self._send_changes()
+
+    async def _send_changes(self) -> None:
         backoff, pause_s, seen = Backoff(1.0, CHECK_S), CHECK_S, self._installed
         now = asyncio.get_running_loop().time
         check_at = now() + CHECK_S
@@ -138,8 +148,13 @@ class NodeProxy:
         return self._table.wanted(self._checked.pems)
 
     async def _update(self) -> None:
+        is_known = self._is_known.is_set()
         wanted, worker = await self._wanted(), self._worker
         token = (await self.control.info()).get("description")
+        if not is_known:  # no manager has answered since the daemon started
+            if worker and worker.token == token:
+                await self._change(worker, worker.state, wanted)
+            return
         if worker and worker.token == token and self._installed in ((), worker.installed):
             try:
                 if (state := plan.next_state(worker.state, wanted)) is not None:
@@ -152,13 +167,16 @@ class NodeProxy:
         await self._load(wanted, self._reload)
 
     async def _change(self, worker: _Worker, state: State, wanted: Wanted) -> None:
+        state = plan.avoid(state, self._checks.unreachable)
         if state == worker.state and not worker.draining:
+            self._checks.follow(state, ())
             return
         await self._set_worker(None)  # after a crash or an error, HAProxy's state is unknown
         for command in plan.commands(worker.state, state, wanted, worker.draining):
             await self.control.run(command)
         draining = _draining(worker, state)
-        for server in sorted(draining):
+        avoided = {f"{backend}/{at}" for backend, some in state.avoided.items() for at in some}
+        for server in sorted(draining - avoided):
             if "deleted" in await self.control.ask(f"del server {server}"):
                 draining -= {server}
         # Most commands have an empty answer, which a worker that has just ended gives, too.
@@ -210,7 +228,8 @@ class NodeProxy:
         runs: Callable[[], bool] | None = None,
     ) -> None:
         """Let `begin` start a worker, and wait until it has read `wanted`. Raises Unavailable."""
-        state, token = plan.first_state(wanted), os.urandom(8).hex()
+        state = plan.avoid(plan.first_state(wanted), self._checks.unreachable)
+        token = os.urandom(8).hex()
         await self._set_worker(None)
         installed = await read_in_thread(container.installed)
         self._installed = ()  # earlier checks say nothing about the new worker
@@ -249,6 +268,7 @@ class NodeProxy:
         if worker is None:
             await run_in_thread_shielded(lambda: self._saved.unlink(missing_ok=True))
         else:
+            self._checks.follow(worker.state, worker.draining)
             await run_in_thread_shielded(self._saved.write_bytes, msgspec.msgpack.encode(worker))
 
     def _read_saved(self) -> _Worker | None:

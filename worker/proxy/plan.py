@@ -9,10 +9,11 @@ The options of a backend never change: the route moves to a new one, with a sing
 request meets the servers of one state with the password of another.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Set
 from typing import NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from common.model.routes import WILDCARD
 from common.protocol.routes import RouteEntry
@@ -62,6 +63,7 @@ class State(msgspec.Struct, frozen=True, kw_only=True):
     servers: dict[str, tuple[str, ...]]  # backend -> ADDRESS:PORT of its servers
     maps: dict[str, dict[str, str]]  # by the names of their files
     certificates: dict[str, str]  # host -> digest
+    avoided: dict[str, tuple[str, ...]] = {}  # unreachable servers, which `servers` leaves out
 
 
 class Command(NamedTuple):
@@ -91,6 +93,27 @@ def next_state(old: State, wanted: Wanted) -> State | None:
     backends, used = _backends(old, wanted)
     fits = all(used[kind] <= old.size[kind] for kind in used)
     return _state(wanted, backends, old.size, used) if fits else None
+
+
+def avoid(state: State, unreachable: Set[str]) -> State:
+    """Return `state` with no requests for the addresses in `unreachable`, and some for all others.
+
+    A backend without a reachable server keeps them all, so that requests wait instead of failing.
+    """
+    if not (unreachable or state.avoided):
+        return state
+    servers, avoided = {}, {}
+    for backend, used in state.servers.items():
+        every = tuple(sorted((*used, *state.avoided.get(backend, ()))))
+        servers[backend] = tuple(at for at in every if address_of(at) not in unreachable) or every
+        if servers[backend] != every:
+            avoided[backend] = tuple(at for at in every if address_of(at) in unreachable)
+    return replace(state, servers=servers, avoided=avoided)
+
+
+def address_of(server: str) -> str:
+    """Return the address in [BACKEND/]ADDRESS:PORT."""
+    return server.rpartition("/")[2].partition(":")[0]
 
 
 def _by_name(wanted: Wanted) -> dict[str, RouteEntry]:

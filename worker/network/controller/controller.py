@@ -23,7 +23,7 @@ from common.clock import Clock
 from common.config import DaemonConfig
 from common.errors import NotFound, ShoalError, Unavailable
 from common.model.network import NetworkSpec
-from common.protocol.endpoint_table import NetworkChange, OverlayNetwork
+from common.protocol.endpoint_table import NetworkChange, OverlayEndpoint, OverlayNetwork
 from common.protocol.path_checks import PathCheck, PathReport
 from common.waiting import wait_set
 from worker.network.controller.attachable import Attachments, Lost
@@ -368,6 +368,11 @@ class NetworkController:
     def is_backend(self, task_id: str) -> bool:
         """Whether the cluster's published ports lead to the task, or did until it had to stop."""
         return self._table.is_backend(task_id)
+
+    def node_at(self, network_id: str, address: str) -> str:
+        """Return the id of the node whose container has `address` on a network, or ""."""
+        found = self._table.at(network_id, address)
+        return next((one.node_id for one in found if isinstance(one, OverlayEndpoint)), "")
 
     # Sandboxes
 
