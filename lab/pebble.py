@@ -54,8 +54,9 @@ class Pebble:
         authority += [f"-dnsserver={self.address}:53"]
         etc = {"resolv.conf": f"nameserver {self.address}\n", "nsswitch.conf": "hosts: files dns\n"}
         for name, text in etc.items():
-            source = self._write(name, text)
-            self._cluster.each(operator.methodcaller("replace_file", f"/etc/{name}", source))
+            source = self._cluster.directory / name  # machines need not see pebble's directory
+            source.write_text(text)
+            self._cluster.each(operator.methodcaller("replace_file", f"/etc/{name}", str(source)))
         with self._server("dns", dns), self._server("pebble", authority):
             wait_until(lambda: bool(self.root() and self._ask(self.url)), "pebble answers", 60)
             harmless = f"http://{self.address}:8055/clear-a", '{"host": "none.test"}'
