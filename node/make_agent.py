@@ -143,7 +143,7 @@ def _handlers(
         ),
         holders=ImagePeerDirectory(),
         proxy=NodeProxy(config.run_dir / "proxy", partial(worker.networks.node_at, NETWORK_ID)),
-        sockets=ApiSockets(config.run_dir / "api", membership.connect_task),
+        sockets=ApiSockets(config.run_dir / "api", membership.connect_task, config.api_hosts),
     )
 
 

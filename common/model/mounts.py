@@ -5,6 +5,7 @@ import msgspec
 from common.errors import Invalid
 from common.model.base import Model
 
+TIME_ZONE_FILES = ("/etc/localtime", "/etc/timezone")
 _TMPFS_OPTIONS = (("exec",), ("noexec",))
 
 

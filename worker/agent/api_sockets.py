@@ -21,7 +21,7 @@ from common.fd_ready import ready
 from common.log import limited_logger
 from common.model.container import ContainerCreate, HostConfig
 from common.model.mounts import Mount
-from common.protocol.api_socket import DIRECTORY
+from common.protocol.api_socket import DIRECTORY, NODE_SOCKET
 from common.wire.socket_relay import PIECE, RelayStream, relay
 from worker.agent.timing import BRIEF_S, POLL_MAX_S
 
@@ -35,8 +35,18 @@ TARGET = f"{DIRECTORY}/{_NAME}"  # the socket's path in the container
 class ApiSockets:
     """The sockets of this node's tasks, each in a subdirectory of `directory`."""
 
-    def __init__(self, directory: Path, connect: Callable[[str], Awaitable[RelayStream]]) -> None:
-        """`connect` opens a stream to a manager for a task's id, or raises ShoalError."""
+    def __init__(
+        self,
+        directory: Path,
+        connect: Callable[[str], Awaitable[RelayStream]],
+        hosts: Iterable[str] = (),
+    ) -> None:
+        """`connect` opens a stream to a manager for a task's id, or raises ShoalError.
+
+        `hosts` are the addresses of the daemon's own API.
+        """
+        paths = [host.removeprefix("unix://") for host in hosts if host.startswith("unix://")]
+        self.node_socket = paths[0] if paths and NODE_SOCKET not in paths else NODE_SOCKET
         self._directory = directory
         self._connect = connect
         self._serving: dict[str, asyncio.Task[None]] = {}  # by task id
