@@ -12,6 +12,7 @@ from cli.daemon.client import Client
 from cli.daemon.deployed_stack import complete, read_deployed
 from cli.daemon.errors import ApiError, CliError, HttpError
 from cli.flags.resolve_image import keep_image, pin_all
+from cli.project_paths.resolve import resolve
 from common.asyncio_tasks import read_in_thread
 from common.compose import project, stack
 from common.compose.builds import unbuilt
@@ -83,7 +84,11 @@ def _send(
 ) -> dict[str, Any]:
     path = _path(name)
     spec, notes = spec_of(
-        name, source, *_deployed(client, path, name), running=read_deployed(client, name)
+        name,
+        source,
+        *_deployed(client, path, name),
+        running=read_deployed(client, name),
+        client=client,
     )
     built = [each for each in spec["Services"] if _image(each) == unbuilt(each["Name"])]
     pulled = [each for each in spec["Services"] if each not in built]
@@ -146,6 +151,7 @@ def spec_of(
     undone: Mapping[str, list[str]] | None = None,
     *,
     running: Deployed | None = None,
+    client: Client | None = None,
 ) -> tuple[dict[str, Any], list[str]]:
     """Return the compose file as a stack for the managers' API, and notes for the user.
 
@@ -160,6 +166,8 @@ def spec_of(
         found = _load(name, source)
         spec, kept = stack_keeping(found, name, before, variables or {}, built, undone or {})
         complete(spec, found, running or Deployed())
+        kept += [f"{one.path}: {one.text}" for one in resolve(client, found, spec)]
+        found.problems.check()
         notes = [note for note in found.notes if note not in found.problems.details]
         return spec | {"Source": stack.text(found, found.profiles)}, [*notes, *kept]
     except Invalid as error:

@@ -87,9 +87,9 @@ def _bound(volume: Any, directory: Directory) -> Any:
     options = volume.get("driver_opts") if isinstance(volume, dict) else None
     if not isinstance(options, dict) or not isinstance(device := options.get("device"), str):
         return volume
-    if "bind" not in str(options.get("o", "")).split(","):
+    if "bind" not in str(options.get("o", "")).split(",") or not device.startswith((".", "~")):
         return volume
-    return volume | {"driver_opts": options | {"device": _bind_source(device, directory)}}
+    return volume | {"driver_opts": options | {"device": directory.device(device)}}
 
 
 def _service(service: Tree, directory: Directory) -> Tree:
@@ -176,18 +176,12 @@ def _env_file(value: Any, directory: Directory) -> Any:
 def _volume(value: Any, directory: Directory) -> Any:
     if isinstance(value, str):
         source, colon, rest = value.partition(":")
-        return refilled(value, _bind_source(source, directory) + colon + rest) if colon else value
+        if colon and source.startswith((".", "~")):
+            return directory.mount_source(refilled(value, source), colon + rest)
     if isinstance(value, dict) and isinstance(path := value.get("source"), str):
-        is_path = value.get("type") == "bind"
-        return value | {
-            "source": directory.mounted(path) if is_path else _bind_source(path, directory)
-        }
+        is_path = value.get("type") == "bind" or path.startswith((".", "~"))
+        return value | {"source": directory.mount_source(path) if is_path else path}
     return value
-
-
-def _bind_source(text: str, directory: Directory) -> str:
-    """Return the source of a mount. A relative path becomes absolute."""
-    return directory.mounted(text) if text.startswith((".", "~")) else text
 
 
 def _with_path(holder: Any, field: str, directory: Directory) -> Any:

@@ -4,8 +4,28 @@ import os.path
 from pathlib import Path
 from typing import NamedTuple
 
-from common.compose.document import refilled
+from common.compose.document import Filled, refilled
 from common.errors import Invalid
+
+
+class RelativeSource(Filled):
+    """The text of a mount whose source was written as a relative path. It begins with `source`."""
+
+    source = ""  # absolute, unless the compose file has no directory
+    written = ""
+
+    def relative_to(self, root: Path) -> str:
+        """Return the form of the source that is the same in every checkout of the project."""
+        is_final = self.written.startswith("~") or not os.path.isabs(self.source)
+        return clean_relative(self.written if is_final else os.path.relpath(self.source, root))
+
+
+def clean_relative(text: str) -> str:
+    """Return the shortest form of a relative path that begins with ., .. or ~."""
+    if text == "~" or text.startswith("~/"):
+        return f"~/{os.path.normpath('./' + text[2:])}".removesuffix("/.")
+    text = os.path.normpath(text)
+    return text if text.partition("/")[0] in (".", "..") else f"./{text}"
 
 
 class Directory(NamedTuple):
@@ -15,8 +35,18 @@ class Directory(NamedTuple):
     home: str = ""
     exists: bool = True  # False: the compose file is only a text, as in the console
 
-    def mounted(self, text: str) -> str:
-        """Return the source of a bind mount as an absolute path. Raises Invalid."""
+    def mount_source(self, text: str, rest: str = "") -> str:
+        """Return the source of a service's bind mount as an absolute path, followed by `rest`."""
+        if not text or os.path.isabs(text):
+            return refilled(text, self.absolute(text) + rest)
+        source = str(self.absolute(text)) if self.exists else clean_relative(text)
+        found = RelativeSource(source + rest)
+        found.source, found.written = source, str(text)
+        found.unset = text.unset if isinstance(text, Filled) else ()
+        return found
+
+    def device(self, text: str) -> str:
+        """Return the directory that a volume binds as an absolute path. Raises Invalid."""
         if text and not self.exists and not os.path.isabs(text):
             raise Invalid(
                 f'cannot mount "{text}": this compose file has no directory; use an absolute path '

@@ -18,7 +18,7 @@ from common.compose.decode_text import ReadFile, read_text
 from common.compose.document import Filled
 from common.compose.merging import Tree
 from common.compose.names import without_dots
-from common.compose.paths import Directory
+from common.compose.paths import Directory, RelativeSource
 from common.compose.problems import Keys, Problems
 from common.compose.section import Section
 from common.compose.variables import substitute
@@ -42,11 +42,23 @@ class Project(msgspec.Struct, frozen=True):
     directory: Path  # in messages, the paths of files in this directory are relative to it
     name: str  # name of the stack; "" if it has none
     included: Mapping[Keys, Mapping[str, str]]  # variables of the objects from included files
+    root: Path  # the directory of the first file, at which relative paths start
+    is_on_disk: bool
     override_note: str = ""  # how to read the override file that Compose would have read
 
     def variables(self, section: Section) -> Mapping[str, str]:
         """Return the variables that a service, secret or config can use."""
         return self.included.get(section.keys, self.environment)
+
+    def with_relative_mounts(self) -> "Project":
+        """Return the project as it is stored and shown: absolute sources would mean the nodes'."""
+
+        def restore(text: str, _: Keys) -> str:
+            if isinstance(text, RelativeSource):
+                return text.relative_to(self.root) + text.removeprefix(text.source)
+            return text
+
+        return msgspec.structs.replace(self, tree=document.texts(self.tree, restore))
 
     def exists(self, path: Path) -> bool:
         """Whether there is something at `path`, even if it cannot be read."""
@@ -75,7 +87,7 @@ class Request(msgspec.Struct, frozen=True):
     files: tuple[Path, ...] = ()
     env_files: tuple[Path, ...] = ()
     name: str = ""  # name of the stack
-    is_on_disk: bool = True  # False: `directory` is a placeholder, so nothing in it can be mounted
+    is_on_disk: bool = True  # False: `directory` is a placeholder, as in the console
 
 
 def load(request: Request, outside: Mapping[str, str], read_file: ReadFile) -> Project:
@@ -109,6 +121,8 @@ def load(request: Request, outside: Mapping[str, str], read_file: ReadFile) -> P
         directory=request.directory,
         name=name,
         included=reader.included,
+        root=directory,
+        is_on_disk=request.is_on_disk,
         override_note=override_note,
     )
 

@@ -16,10 +16,12 @@ from common.apart import calculate
 from common.clock import Clock
 from common.errors import Conflict, Invalid, NotFound, ShoalError
 from common.ids import Ids
+from common.model import project_mounts
 from common.model.access import ALL_STACKS, AccessRole, Caller
 from common.model.audit import clipped
 from common.model.base import Model
 from common.model.caller import acting_as, current_caller, restricted_caller
+from common.model.cluster import Cluster
 from common.model.deployment import (
     FAILED,
     OVERTAKEN,
@@ -34,6 +36,7 @@ from common.model.deployment import (
 from common.model.service import Service
 from common.model.stack import StackPart, StackSpec
 from common.model.task import Task
+from common.releases import is_older
 from manager.access import shares
 from manager.access.judge import judge
 from manager.api import deployment_steps, service_warnings
@@ -62,6 +65,7 @@ class History(Model, frozen=True, kw_only=True):
     changes: tuple[StackPart, ...]
     rollback_to: int
     enabled: bool  # False: not all managers can store deployments yet
+    takes_project_files: bool = False
 
 
 class Started(Model, frozen=True, kw_only=True):
@@ -98,6 +102,9 @@ class Deployments:
                 changes=tuple(contents.changes_since(whole, found[0])) if found else (),
                 rollback_to=back.number if back is not None else 0,
                 enabled=history.is_kept(view),
+                takes_project_files=not any(
+                    is_older(one.release, project_mounts.RELEASE) for one in view.all(Cluster)
+                ),
             )
 
         return await calculate(sum(len(one.packed) for one in found) // 8, read)

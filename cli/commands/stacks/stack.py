@@ -23,6 +23,7 @@ from cli.commands.stacks.stack_deployments import (
     rollback,
     waiting_options,
 )
+from cli.commands.stacks.stack_paths import path_option, show_paths
 from cli.daemon import preflight
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError
@@ -45,6 +46,7 @@ from common.model import extension_labels
 
 if TYPE_CHECKING:
     from cli.daemon.answers import History, Part, Service
+    from cli.project_paths.resolve import Outcome
     from common.compose.builds import Build
     from common.compose.project import Project
 
@@ -123,6 +125,7 @@ _verbose_option = click.option(
 @_file_options
 @_build_option
 @_socket_option
+@path_option
 @click.option(
     "--rebuild", is_flag=True, help="Build even if no source has changed, as for a new base image."
 )
@@ -159,6 +162,7 @@ def deploy(
     profiles: tuple[str, ...],
     build_all: bool,
     docker_socket: str,
+    path_flags: tuple[str, ...],
     rebuild: bool,
     message: str | None,
     rollback_on_failure: bool,
@@ -186,6 +190,8 @@ def deploy(
         spec, project, deployed_stack.read_deployed(client, spec["Name"]), docker_socket
     )
     digests = _show_notes(project, earlier, verbose=waiting.verbose)
+    paths = _resolve_paths(client, project, spec, path_flags)
+    show_paths(paths, every=waiting.verbose, quiet=waiting.is_quiet)
     if earlier is not None:
         preflight.check(client, spec, prune=prune, may_wait=waiting.detach)
     pulled = [each for each in spec["Services"] if each["Name"] not in builds]
@@ -281,6 +287,7 @@ stack.add_command(rollback)
 @_file_options
 @_build_option
 @_socket_option
+@path_option
 @resolve_option
 @_verbose_option
 @click.option("--json", "as_json", is_flag=True, help="Print the plan as JSON.")
@@ -293,6 +300,7 @@ def plan(
     profiles: tuple[str, ...],
     build_all: bool,
     docker_socket: str,
+    path_flags: tuple[str, ...],
     resolve_image: str,
     verbose: bool,
     as_json: bool,
@@ -311,6 +319,8 @@ def plan(
         spec, project, deployed_stack.read_deployed(client, spec["Name"]), docker_socket
     )
     _show_notes(project, verbose=verbose)
+    paths = _resolve_paths(client, project, spec, path_flags)
+    show_paths(paths, every=True, quiet=as_json)
     if builds:
         from cli.commands.stacks import stack_builds
 
@@ -325,7 +335,7 @@ def plan(
             raise
         found = _planned(client, spec | {"Credentials": _logins(pulled)})
     if as_json:
-        click.echo(json.dumps(found))
+        click.echo(json.dumps(found | {"Paths": [one.to_json() for one in paths]}))
     else:
         fmt.show_warnings(found)
         show_parts(found["Parts"], "Nothing differs")
@@ -352,7 +362,12 @@ def show_config(
     """
     if name is None or files:
         read = _read(files, env_files, profiles, name, "stack", renamed=True)
-        _show_notes(read.project, verbose=verbose)
+        root, project = read.project.root, read.project
+        if root != project.directory and project.with_relative_mounts().tree != project.tree:
+            project.problems.note(
+                (), f"relative paths start at {root}; deploy this text from there"
+            )
+        _show_notes(project, verbose=verbose)
         click.echo(read.spec["Source"], nl=False)
         return
     found = client.get(f"/shoal/stacks/{name}")
@@ -507,8 +522,19 @@ def _read(
             click.echo(f"Note: {found.override_note}", err=True)
         raise
     directory = Path(files[0]).parent if files else found.directory
-    source = stack.text(found, wanted, renamed=renamed)
+    source = stack.text(found.with_relative_mounts(), wanted, renamed=renamed)
     return _Read(spec | {"Source": source}, builds, found, directory)
+
+
+@_of_files
+def _resolve_paths(
+    client: Client, project: "Project", spec: dict[str, Any], flags: tuple[str, ...]
+) -> list["Outcome"]:
+    from cli.project_paths.resolve import resolve
+
+    outcomes = resolve(client, project, spec, flags)
+    project.problems.check()
+    return outcomes
 
 
 def _read_file(path: Path) -> bytes:

@@ -1,0 +1,250 @@
+"""Reads the project's files below a mounted path, without what a local run has left there."""
+
+import functools
+import os
+import stat
+import subprocess
+from collections.abc import Collection, Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from cli.project_paths.decisions import Decision, Local
+from cli.project_paths.uses import is_settings_file
+from common.errors import Invalid
+from common.model.project_mounts import DEPTH_MAX, FILES_MAX, ProjectFile
+
+BYTES_MAX = 2 << 20  # of all mounted files; a request has 4 MiB, and base64 adds a third
+_VISITS_MAX = 10 * FILES_MAX
+_GIT_S = 30
+# PostgreSQL, for one, does not start in a directory with a placeholder.
+_CLUTTER = {".git", ".gitignore", ".gitkeep", ".keep", ".DS_Store", "Thumbs.db", "__pycache__"}
+# A directory with all the names of one of these sets is a database.
+_DATABASE_DIRECTORIES = (
+    {"PG_VERSION"},
+    {"ibdata1"},
+    {"aria_log_control"},
+    {"WiredTiger"},
+    {"CURRENT", "LOCK"},  # LevelDB, RocksDB
+    {"data.mdb"},
+    {"wal", "chunks_head"},  # Prometheus
+    {"wal", "snap"},  # etcd
+    {"node.lock"},  # Elasticsearch
+)
+_DATABASE_FILES = (".rdb", ".aof", ".aof.manifest", ".duckdb", ".bolt")
+_KEYS = ("key", "keyfile", "acme.json", "pgpass", ".netrc", ".erlang.cookie", ".secrets")
+_JOURNALS = ("-wal", "-shm", "-journal")
+
+
+class TooLarge(Invalid):
+    """The mounted files exceed BYTES_MAX or FILES_MAX."""
+
+
+class Files(NamedTuple):
+    """The files to send, and the names of those that stay on this computer."""
+
+    sent: list[ProjectFile]
+    databases: list[str]
+    leftovers: list[str]  # probably written by a local run
+
+
+class _Git(NamedTuple):
+    tracked: set[Path]  # with their directories
+    ignored: set[Path]
+
+
+class Checkout:
+    """The project's directory on this computer. Its methods raise Invalid and OSError."""
+
+    def __init__(self, root: Path, databases: Collection[Path]) -> None:
+        """`databases`: the data directories of the stack's database servers."""
+        self._root = root
+        self._databases = databases
+        self._git = functools.cache(_ask_git)
+
+    def kind_of(self, source: Path) -> Local:
+        try:
+            status = source.stat()
+        except FileNotFoundError:
+            return "missing"
+        if stat.S_ISDIR(status.st_mode):
+            return "directory"
+        if not stat.S_ISREG(status.st_mode):
+            raise Invalid("it is a socket, pipe or device; write its absolute path on the nodes")
+        return "data file" if not status.st_size or _is_database_file(source) else "file"
+
+    def read(self, path: str, source: Path, decision: Decision, inner: Collection[Path]) -> Files:
+        """Return the files of `path`, which is at `source`, without the paths in `inner`."""
+        # A path with ../ or ~ may lie outside of the project, because the compose file names it.
+        top = Path(os.path.commonpath([self._root, source]))
+        bounds = [self._root.resolve(), top.resolve() / source.relative_to(top)]
+        if decision.choice == "volume" and source.is_dir() and not _is_within(source, bounds):
+            return Files([], [], [])
+        _check_link(source, bounds)
+        is_private = path.startswith("~") and decision.choice != "copy"
+        git = _Git(set(), set()) if path.startswith("~") else self._git(top)
+        walk = _Walk(source, decision, git, bounds, self._databases, inner)
+        if decision.is_file:
+            if walk.is_database(source):
+                return Files([ProjectFile("", b"")], [source.name], [])
+            if is_private:
+                return Files([ProjectFile("", b"")], [], [source.name])
+            return Files(_load(source, [source], bounds), [], [])
+        is_strict = is_private or decision.choice == "volume"
+        found = list(walk.entries(source, is_strict=is_strict))
+        if walk.databases and decision.kind == "volume" and not decision.choice:
+            # The program has run here, so the keys and uploads beside its database are its own.
+            walk.leftovers += [one for one in found if one not in git.tracked and not one.is_dir()]
+            found = [one for one in found if one in git.tracked]
+        return Files(
+            _load(source, found, bounds),
+            [str(one.relative_to(source.parent)) for one in walk.databases],
+            [str(one.relative_to(source.parent)) for one in walk.leftovers],
+        )
+
+
+class _Walk:
+    """Sorts the entries below one mounted path."""
+
+    def __init__(
+        self,
+        source: Path,
+        decision: Decision,
+        git: _Git,
+        bounds: list[Path],
+        servers: Collection[Path],
+        inner: Collection[Path],
+    ) -> None:
+        self._source = source
+        self._decision = decision
+        self._git = git
+        self._bounds = bounds
+        self._servers = servers
+        self._inner = inner
+        self._owners = {os.getuid(), bounds[0].stat().st_uid}
+        self._visits = 0
+        self.databases: list[Path] = []
+        self.leftovers: list[Path] = []
+
+    def entries(self, directory: Path, *, is_strict: bool) -> Iterator[Path]:
+        """Yield the files and empty directories to send; with `is_strict`, only those in git."""
+        try:
+            names = {entry.name for entry in directory.iterdir()} - _CLUTTER
+        except PermissionError:
+            if self._decision.kind != "volume":
+                raise
+            self.databases.append(directory)  # a container's user has taken it over
+            return
+        if any(marks <= names for marks in _DATABASE_DIRECTORIES):
+            self.databases.append(directory)
+            return
+        self._visits += len(names)
+        if not is_strict and self._visits > _VISITS_MAX:
+            raise TooLarge
+        if len(directory.parts) - len(self._source.parts) > DEPTH_MAX:
+            raise Invalid(f"it has a loop of links, or more than {DEPTH_MAX} levels; remove them")
+        if not names and directory != self._source:
+            yield directory
+        for entry in (directory / name for name in sorted(names)):
+            if entry in self._inner:
+                continue
+            is_inside = not entry.is_symlink() or _is_within(entry, self._bounds)
+            is_served = directory in self._servers and not is_settings_file(entry.name)
+            if is_served or (is_inside and self.is_database(entry)):
+                self.databases.append(entry)
+            elif not self._is_tracked(entry) and (is_strict or self._is_leftover(entry)):
+                self.leftovers.append(entry)
+            elif is_inside and entry.is_dir():
+                yield from self.entries(entry, is_strict=is_strict)
+            elif entry.is_symlink() or entry.is_file():
+                yield entry
+
+    def is_database(self, entry: Path) -> bool:
+        """Whether `entry` is a database, and not reference data that the stack only reads."""
+        is_wanted = self._decision.choice == "copy" or self._is_tracked(entry)
+        return not (is_wanted and self._decision.kind == "copy") and _is_database_file(entry)
+
+    def _is_tracked(self, entry: Path) -> bool:
+        return entry in self._git.tracked
+
+    def _is_leftover(self, entry: Path) -> bool:
+        if self._decision.kind != "volume" or self._decision.choice:
+            return False
+        is_ignored = not self._git.ignored.isdisjoint((entry, *entry.parents))
+        return is_ignored or entry.lstat().st_uid not in self._owners
+
+
+def _is_database_file(path: Path) -> bool:
+    if not path.is_file():
+        return False
+    if path.name.endswith(_JOURNALS) and (name := path.name.rpartition("-")[0].strip(".")):
+        return _is_database_file(path.with_name(name))
+    try:
+        with path.open("rb") as file:
+            head = file.read(64)
+    except PermissionError:
+        head = b"\0"
+    is_binary = path.suffix in (".db", ".sqlite", ".sqlite3") and b"\0" in head  # not a DNS zone
+    return is_binary or head.startswith(b"SQLite format 3\0") or path.name.endswith(_DATABASE_FILES)
+
+
+def _is_within(path: Path, bounds: list[Path]) -> bool:
+    return any(map(Path(os.path.realpath(path)).is_relative_to, bounds))
+
+
+def _check_link(path: Path, bounds: list[Path]) -> None:
+    if not _is_within(path, bounds):
+        raise Invalid(
+            f"{path.name} leads out of the project, to {os.path.realpath(path)}; replace the link "
+            "with a copy, or mount an absolute path of the nodes"
+        )
+
+
+def _load(source: Path, entries: list[Path], bounds: list[Path]) -> list[ProjectFile]:
+    if len(entries) > FILES_MAX:
+        raise TooLarge
+    files, room = [], BYTES_MAX
+    for entry in entries:
+        _check_link(entry, bounds)
+        name, mode = "/".join(entry.relative_to(source).parts), entry.stat().st_mode
+        if stat.S_ISDIR(mode):
+            files.append(ProjectFile(name, None, 0o755))
+        elif stat.S_ISREG(mode):
+            with entry.open("rb") as file:
+                data = file.read(room + 1)
+            if (room := room - len(data)) < 0:
+                raise TooLarge
+            files.append(ProjectFile(name, data, _mode(entry.name, data, mode)))
+    return files
+
+
+def _mode(name: str, data: bytes, mode: int) -> int:
+    """Return the mode for the nodes.
+
+    Programs refuse keys that others can read. But whatever this computer's umask is, they have to
+    read their settings and scripts after they have dropped root.
+    """
+    if mode & stat.S_IXUSR:
+        return 0o755
+    is_key = b"PRIVATE KEY-----" in data or name.endswith(_KEYS)
+    return 0o600 if is_key and not mode & 0o077 else 0o644
+
+
+def _ask_git(top: Path) -> _Git:
+    """Return what git knows of the files in `top`; nothing if they are in no repository."""
+
+    def list_files(*options: str) -> set[Path]:
+        command = ["git", "--no-optional-locks", "-C", str(top), "ls-files", "-z", *options]
+        try:
+            done = subprocess.run(
+                command, stdin=subprocess.DEVNULL, capture_output=True, timeout=_GIT_S, check=True
+            )
+        except (FileNotFoundError, subprocess.CalledProcessError):
+            return set()
+        except subprocess.TimeoutExpired as error:
+            raise Invalid(f"git did not list its files within {_GIT_S} s; try again") from error
+        return {top / os.fsdecode(name) for name in done.stdout.split(b"\0")} - {top}
+
+    tracked = list_files("--recurse-submodules")
+    directories = {path.parent for path in tracked}
+    tracked |= directories | {above for path in directories for above in path.parents}
+    return _Git(tracked, list_files("--others", "--ignored", "--exclude-standard", "--directory"))

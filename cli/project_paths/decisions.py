@@ -1,0 +1,256 @@
+"""Decides what each relative path of a stack becomes. Does no I/O.
+
+The decisions are stored in a label of the stack. So every checkout finds the same data, and a
+rollback restores them together with the services.
+"""
+
+import hashlib
+import posixpath
+import re
+import shlex
+from collections.abc import Collection, Mapping, Sequence
+from typing import Literal, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from cli.project_paths.uses import Use, binds_of, is_named_like_file, parents_of
+from common.compose.containers import Spec
+from common.errors import Invalid
+from common.model.host_paths import NodePaths
+
+LABEL = "shoal.paths"
+_NAME_MAX = 63
+# With other characters, two paths could get one name, or that of a copy which a move sets aside.
+_PLAIN = re.compile(r"\.(/(?!moved-to-|before-|restored-)[A-Za-z0-9_-]+)+")
+
+# What a checkout has at a path. A data file is empty, or a database. The console knows nothing.
+Local = Literal["missing", "directory", "file", "data file", "unknown"]
+
+
+class Decision(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What a path is: a copy for each task, a volume of the stack, or a bind mount."""
+
+    kind: Literal["copy", "volume", "bind"]
+    source: str = ""  # the volume's name, or the path on the nodes
+    subpath: str = ""
+    node: str = ""  # hostname of the only node that had the source
+    is_file: bool = False
+    choice: str = ""  # the last value of --path, if it was volume or copy
+    parts: int = 0  # number of secrets that have its files
+
+
+class Deployed(NamedTuple):
+    """What the cluster knows about the paths of a stack."""
+
+    decisions: Mapping[str, Decision] = {}
+    services: Sequence[Spec] = ()
+    homes: Collection[str] = ()  # names of volumes, and STACK:PATH for bind mounts
+    nodes: Sequence[NodePaths] = ()  # empty if they cannot be asked
+    asked: Collection[str] = ()  # the paths that the nodes were asked for
+    is_old: bool = False  # the cluster's release takes no project files
+
+    def holders(self, source: str) -> list[str]:
+        return [node.hostname for node in self.nodes if source in node.found]
+
+    def is_nowhere(self, source: str) -> bool:
+        is_known = bool(self.nodes) and source in self.asked
+        return is_known and not any(n.unknown or source in n.found for n in self.nodes)
+
+    def has_volume(self, name: str) -> bool:
+        return name in self.homes
+
+
+def to_label(decisions: Mapping[str, Decision]) -> str:
+    return msgspec.json.encode(decisions, order="deterministic").decode()
+
+
+def from_label(text: str) -> dict[str, Decision]:
+    """Raises Invalid."""
+    try:
+        return msgspec.json.decode(text, type=dict[str, Decision])
+    except msgspec.DecodeError as error:
+        raise Invalid(f"the stack's label {LABEL}: {error}; use a newer shoal command") from error
+
+
+def unique_name(stack: str, path: str, end: str = "") -> str:
+    """Return a valid name that no other path has."""
+    digest = hashlib.sha256(f"{stack}:{path}".encode(errors="replace")).hexdigest()[:8]
+    words = "-".join(re.findall("[A-Za-z0-9]+", path)) or "project"
+    tail = f"-{digest}{end}"
+    return f"{stack}_{words}"[: _NAME_MAX - len(tail)] + tail
+
+
+def earlier_sources(
+    path: str, uses: Mapping[str, Sequence[Use]], stack: Spec, deployed: Deployed
+) -> list[str]:
+    """Return the sources with which the stack may have bound `path`, from whatever checkout.
+
+    Releases up to 0.4.0 and `shoal migrate` store only absolute paths, and a removed stack leaves
+    only its homes.
+    """
+    places = {(use.service["Name"], use.mount["Target"]) for use in uses[path]}
+    binds = [
+        (service["Name"], mount.get("Target"), mount["Source"])
+        for service in deployed.services
+        for mount in binds_of(service)
+        if mount["Source"].endswith(_tail(path))
+    ]
+    if same := {source for name, target, source in binds if (name, target) in places}:
+        return sorted(same)
+    # The service or its target has changed, so only the end of the source can tell.
+    prefix = f"{stack['Name'].lower()}:"
+    sources = {source for _, _, source in binds} or {
+        home.removeprefix(prefix) for home in deployed.homes if home.startswith(prefix)
+    }
+    own = uses[path][0].mount["Source"]
+    others = {one["Source"] for service in stack["Services"] for one in binds_of(service)} - {own}
+    others |= {one.source for one in deployed.decisions.values()}
+    longer = tuple(_tail(other) for other in uses if len(_tail(other)) > len(_tail(path)))
+    return sorted(
+        source
+        for source in sources - others
+        if _tail(path) and source.endswith(_tail(path)) and not source.endswith(longer)
+    )
+
+
+def _tail(path: str) -> str:
+    """Return the end that the absolute form of `path` has in every checkout."""
+    return "".join(f"/{name}" for name in path.split("/")[1:] if name != "..")
+
+
+class Decider:
+    """Decides the paths of a stack, each after the directories that contain it."""
+
+    def __init__(
+        self,
+        stack: Spec,
+        uses: Mapping[str, Sequence[Use]],
+        deployed: Deployed,
+        named: Collection[str],
+    ) -> None:
+        """`named`: the volumes that the compose file mounts by name."""
+        self._stack = stack
+        self._uses = uses
+        self._deployed = deployed
+        self._named = named
+        # Data stays where it is while no service mounts it, as with an inactive profile.
+        self.decisions = {
+            path: replace(one, parts=0)
+            for path, one in deployed.decisions.items()
+            if path not in uses and one.kind != "copy"
+        }
+
+    def as_bind(self, path: str, choice: str, *, is_forced: bool) -> Decision | None:
+        """Return the decision for `path` if it belongs to the node. Raises Invalid."""
+        uses, deployed = self._uses[path], self._deployed
+        before, own = deployed.decisions.get(path), uses[0].mount["Source"]
+        if choice.startswith("/"):
+            return Decision(kind="bind", source=choice)
+        if choice in ("volume", "copy"):
+            return None
+        if before is not None and before.kind == "bind":
+            return replace(before, node="") if choice else before
+        parent = next((one for one in parents_of(path) if one in self.decisions), "")
+        above = self.decisions.get(parent)
+        if not choice and (before is not None or (above is not None and above.kind == "volume")):
+            return None
+        has_volume = deployed.has_volume(self._volume_name(path))
+        # A stack that has gone from a bind mount to a volume has a home for both.
+        known = deployed._replace(homes=()) if has_volume else deployed
+        sources = earlier_sources(path, self._uses, self._stack, known)
+        sources = [source for source in sources if not deployed.is_nowhere(source)]
+        if len(sources) > 1:
+            raise Invalid(
+                f"the stack has used {' and '.join(sources)} for it; choose one, such as: "
+                + flag(path, sources[0])
+            )
+        if sources:
+            return Decision(kind="bind", source=sources[0])
+        if above is not None and above.kind == "bind":
+            return replace(above, source=above.source + path.removeprefix(parent))
+        if (
+            choice
+            or is_forced
+            or "{{" in path
+            or (not has_volume and any(map(_asks_for_bind, uses)))
+        ):
+            return Decision(kind="bind", source=own)
+        if not has_volume and (holders := deployed.holders(own)):
+            is_alone = len(holders) == 1 < len(deployed.nodes)
+            return Decision(kind="bind", source=own, node=holders[0] if is_alone else "")
+        return None
+
+    def as_own(self, path: str, choice: str, local: Local) -> Decision:
+        """Return the decision for a path that belongs to the stack. Raises Invalid."""
+        before = self._deployed.decisions.get(path)
+        if before is not None and before.kind == "bind":
+            before = None
+        is_file = local in ("file", "data file")
+        if before is not None:
+            choice = choice or before.choice
+            is_file = before.is_file if local in ("missing", "unknown") else is_file
+        if before is not None and before.kind == "volume":
+            self._check_volume(before, is_file)
+            return replace(before, choice=choice)
+        if local == "missing" and choice != "volume":
+            self._check_missing(path, before)
+        is_writable = any(use.is_writable for use in self._uses[path])
+        decision = Decision(kind="volume", is_file=is_file, choice=choice)
+        name = self._volume_name(path)
+        has_own = before is None and is_writable and self._deployed.has_volume(name)
+        for parent in () if has_own else parents_of(path):
+            above = self.decisions.get(parent)
+            if above is None and self._deployed.has_volume(self._volume_name(parent)):
+                above = Decision(kind="volume", source=self._volume_name(parent))
+            if (
+                above
+                and above.kind == "volume"
+                and (is_writable or not is_file or parent in self._uses)
+            ):
+                subpath = (above.subpath + path.removeprefix(parent)).lstrip("/")
+                return replace(decision, source=above.source, subpath=subpath)
+        is_data = is_writable and (not is_file or local == "data file")
+        if is_data or has_own or choice == "volume":
+            return replace(
+                decision, source=name, subpath=posixpath.basename(path) if is_file else ""
+            )
+        return replace(decision, kind="copy")
+
+    def _check_volume(self, before: Decision, is_file: bool) -> None:
+        if before.is_file != is_file:
+            was = "file" if before.is_file else "directory"
+            raise Invalid(
+                f"it is a {was} in volume {before.source}, but not here; use another path"
+            )
+        if before.source in self._named:
+            raise Invalid(
+                f"its volume {before.source} is also defined under volumes:; rename that one, or "
+                "mount it instead of the path"
+            )
+
+    def _check_missing(self, path: str, before: Decision | None) -> None:
+        if before is not None and before.parts:
+            raise Invalid("it was deployed, but is missing here; restore it, or remove the mount")
+        options = (use.mount.get("BindOptions", {}) for use in self._uses[path])
+        if is_named_like_file(path) or any(one.get("CreateMountpoint") is False for one in options):
+            raise Invalid(
+                f"it is missing; create it, or, for an empty directory, add: {flag(path, 'volume')}"
+            )
+
+    def _volume_name(self, path: str) -> str:
+        stack = self._stack["Name"]
+        plain, unique = f"{stack}_{path[2:].replace('/', '.')}", unique_name(stack, path)
+        is_free = _PLAIN.fullmatch(path) and len(plain) <= _NAME_MAX and plain not in self._named
+        return plain if is_free and not self._deployed.has_volume(unique) else unique
+
+
+def _asks_for_bind(use: Use) -> bool:
+    options = use.mount.get("BindOptions", {})
+    is_shared = options.get("Propagation", "").endswith(("shared", "slave"))
+    return bool(options.get("CreateMountpoint") or is_shared)
+
+
+def flag(path: str, choice: str) -> str:
+    """Return the option as the user has to type it."""
+    return f"--path {shlex.quote(f'{path}={choice}')}"

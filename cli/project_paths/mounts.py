@@ -1,0 +1,131 @@
+"""Writes the decisions about paths into the specs of a stack. Does no I/O."""
+
+import base64
+import posixpath
+from collections.abc import Iterator, Mapping, Sequence
+
+from cli.project_paths.decisions import Decision, Deployed, unique_name
+from cli.project_paths.uses import Use, binds_of, is_named_like_file, parents_of
+from common.compose.containers import Spec, compact
+from common.compose.translations import container_of
+from common.model import project_mounts
+from common.model.extension_labels import STACK
+from common.model.project_mounts import ProjectMount, clean_target
+
+# What is missing here is a part of the system, which an empty directory does not replace.
+_SYSTEM = ("/dev/", "/proc/", "/sys/", "/run/", "/var/run/", "/lib/", "/usr/bin/")
+_SYSTEM_NAMES = ("/etc/localtime", "/etc/timezone", "/etc/machine-id", "/var/lib/docker")
+
+
+def secret_names(stack: Spec, path: str, parts: int) -> list[str]:
+    return [unique_name(stack["Name"], path, f"-{n + 1}" if n else "") for n in range(parts)]
+
+
+def add_archive(stack: Spec, path: str, parts: Sequence[bytes]) -> None:
+    for name, data in zip(secret_names(stack, path, len(parts)), parts, strict=True):
+        stack["Secrets"].append({"Name": name, "Data": base64.b64encode(data).decode()})
+
+
+def keep_archive(stack: Spec, path: str, parts: int) -> None:
+    for name in secret_names(stack, path, parts):
+        stack["Secrets"].append({"Name": name})
+        stack.setdefault("KeptSecrets", []).append(name)
+
+
+def is_part_of(inner: Decision, outer: Decision) -> bool:
+    """Whether the files of a path are stored with those of a directory that contains it."""
+    return inner.kind != "bind" and (inner.kind, inner.source) == (outer.kind, outer.source)
+
+
+def rewrite(
+    stack: Spec, uses: Mapping[str, Sequence[Use]], decisions: Mapping[str, Decision]
+) -> None:
+    """Replace the bind mounts of `uses`."""
+    for use in (use for each in uses.values() for use in each):
+        decision = decisions[use.path]
+        if decision.kind == "bind":
+            use.mount["Source"] = decision.source
+            _pin(use.service, decision.node)
+            continue
+        container, target = container_of(use.service), use.mount["Target"]
+        if decision.kind == "copy":
+            container["Mounts"].remove(use.mount)
+        else:
+            options = {
+                "NoCopy": True,
+                "Subpath": decision.subpath,
+                "Labels": {STACK: stack["Name"]},
+            }
+            use.mount.pop("BindOptions", None)
+            use.mount.update(Type="volume", Source=decision.source, VolumeOptions=compact(options))
+        names = secret_names(stack, use.path, decision.parts)
+        for name in names:
+            file = {"Name": project_mounts.ARCHIVES + name, "UID": "0", "GID": "0", "Mode": 0o400}
+            reference = {"SecretID": "", "SecretName": name, "File": file}
+            if reference not in container.setdefault("Secrets", []):
+                container["Secrets"].append(reference)
+        entry = ProjectMount(
+            kind=decision.kind,
+            target=str(target),
+            source=use.path,
+            read_only=decision.kind == "copy" and not use.is_writable,
+            secrets=tuple(names),
+        )
+        _add_entry(use.service, entry)
+
+
+def add_inner(use: Use, decisions: Mapping[str, Decision]) -> Iterator[Use]:
+    """Mount the paths within that of `use` which are stored apart, so that it shows them."""
+    if decisions[use.path].kind == "bind":
+        return
+    mounts = container_of(use.service)["Mounts"]
+    for path, inner in sorted(decisions.items()):
+        parents = [one for one in parents_of(path) if one in decisions]
+        if use.path not in parents or is_part_of(inner, decisions[parents[0]]):
+            continue
+        target = clean_target(use.mount["Target"] + path.removeprefix(use.path))
+        if all(clean_target(one["Target"]) != target for one in mounts):
+            mounts.append(use.mount | {"Target": target})
+            yield use._replace(path=path, mount=mounts[-1])
+
+
+def _pin(service: Spec, node: str) -> None:
+    """Run `service` on the only node that has its files, unless the user places it."""
+    if node and not {"Global", "GlobalJob"} & service.get("Mode", {}).keys():
+        placement = service["TaskTemplate"].setdefault("Placement", {})
+        placement.setdefault("Constraints", [f"node.hostname=={node}"])
+
+
+def may_be_created(mount: Spec) -> bool:
+    """Whether a bind mount looks like a data directory, which Compose would create."""
+    source = posixpath.normpath(mount["Source"])
+    return not (
+        mount.get("ReadOnly")
+        or "CreateMountpoint" in mount.get("BindOptions", {})
+        or source.startswith((*_SYSTEM, *_SYSTEM_NAMES))
+        or is_named_like_file(source)
+        or "{{" in source
+    )
+
+
+def create_on_first_start(service: Spec, mount: Spec, deployed: Deployed, *, is_new: bool) -> None:
+    """Let the node create the source of a bind mount, if it `is_new` and no node has it."""
+    entry = ProjectMount(kind="host", target=str(mount["Target"]))
+    # Once it exists, the entry has no effect; but its removal would replace the tasks.
+    had_entry = any(
+        entry in _entries(old) and any(one["Source"] == mount["Source"] for one in binds_of(old))
+        for old in deployed.services
+        if old["Name"] == service["Name"]
+    )
+    if had_entry or (is_new and deployed.is_nowhere(mount["Source"])):
+        _add_entry(service, entry)
+
+
+def _entries(service: Spec) -> tuple[ProjectMount, ...]:
+    labels = container_of(service).get("Labels") or {}
+    return project_mounts.from_label(labels.get(project_mounts.LABEL, "[]"))
+
+
+def _add_entry(service: Spec, entry: ProjectMount) -> None:
+    label = project_mounts.to_label([*_entries(service), entry])
+    container_of(service).setdefault("Labels", {})[project_mounts.LABEL] = label

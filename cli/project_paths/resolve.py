@@ -1,0 +1,264 @@
+"""Replaces the relative bind mounts of a stack, and says what has become of each path."""
+
+import contextlib
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from cli.daemon.client import Client
+from cli.project_paths import mounts
+from cli.project_paths.checkout import BYTES_MAX, Checkout, Files, TooLarge
+from cli.project_paths.cluster import read_deployed
+from cli.project_paths.decisions import LABEL, Decider, Decision, Deployed, Local, flag, to_label
+from cli.project_paths.uses import (
+    Use,
+    binds_of,
+    database_directories,
+    find_uses,
+    parents_of,
+)
+from common.compose.containers import Spec
+from common.compose.paths import clean_relative
+from common.compose.project import Project
+from common.compose.translations import container_of
+from common.errors import Invalid
+from common.model import project_mounts
+from common.model.project_mounts import FILES_MAX, RELEASE, ProjectFile
+
+_NAMES_SHOWN = 3
+
+
+class Outcome(NamedTuple):
+    """What has become of a path, for the user."""
+
+    path: str
+    decision: Decision
+    text: str
+    is_news: bool  # a deployment prints it even without --verbose
+    warning: str
+
+    def to_json(self) -> dict[str, str]:
+        one = self.decision
+        return {"Path": self.path, "Kind": one.kind, "Source": one.source, "Subpath": one.subpath}
+
+
+def resolve(
+    client: Client | None, project: Project, stack: Spec, flags: Sequence[str] = ()
+) -> list[Outcome]:
+    """Change `stack` in place. `flags` are the values of --path. Without `client`, it is new.
+
+    Adds the problems of paths to `project.problems`. Raises CliError and Invalid.
+    """
+    uses = find_uses(project, stack)
+    choices = dict(_parse_flag(text, uses) for text in flags)
+    binds = (mount for service in stack["Services"] for mount in binds_of(service))
+    if not uses and not any(map(mounts.may_be_created, binds)):
+        return []
+    deployed = Deployed() if client is None else read_deployed(client, stack, uses)
+    return _Paths(project, stack, uses, deployed, choices).resolve()
+
+
+def _parse_flag(text: str, uses: Mapping[str, Sequence[Use]]) -> tuple[str, str]:
+    name, _, choice = text.rpartition("=")
+    if not name or not (choice in ("volume", "copy", "bind") or choice.startswith("/")):
+        raise Invalid(f"--path {text}: write PATH=volume, PATH=copy, PATH=bind or PATH=/ON/NODES")
+    for path, (use, *_) in uses.items():
+        if path == clean_relative(name) or use.mount["Source"] == name:  # a shell expands ~
+            return path, os.path.normpath(choice)
+    raise Invalid(
+        f"--path {text}: no service mounts {name}; relative paths: {', '.join(uses) or 'none'}"
+    )
+
+
+class _Paths:
+    def __init__(
+        self,
+        project: Project,
+        stack: Spec,
+        uses: dict[str, list[Use]],
+        deployed: Deployed,
+        choices: Mapping[str, str],
+    ) -> None:
+        self._project = project
+        self._stack = stack
+        self._uses = uses
+        self._deployed = deployed
+        self._choices = choices
+        self._sources = {path: Path(each[0].mount["Source"]) for path, each in uses.items()}
+        self._checkout = Checkout(project.root, set(database_directories(stack)))
+        every = (one for each in stack["Services"] for one in container_of(each).get("Mounts", ()))
+        self._decider = Decider(stack, uses, deployed, {one.get("Source") for one in every})
+        self._decisions = self._decider.decisions
+        self._local: dict[str, Local] = {}
+        self._files: dict[str, Files] = {}
+        self._room = BYTES_MAX
+
+    def resolve(self) -> list[Outcome]:
+        for path in self._uses:
+            with self._reporting(path):
+                self._decisions[path] = self._decide(path)
+        self._add_inner_uses()
+        for path in sorted(self._local, reverse=True):  # an archive includes the paths within it
+            with self._reporting(path):
+                self._decisions[path] = replace(self._decisions[path], parts=self._pack(path))
+        for path in self._uses:  # so that later checks do not report the same path again
+            self._decisions.setdefault(path, Decision(kind="copy"))
+        mounts.rewrite(self._stack, self._uses, self._decisions)
+        for service in self._stack["Services"]:
+            for mount in filter(mounts.may_be_created, binds_of(service)):
+                source = Path(mount["Source"])
+                # An empty directory is no substitute for ${PWD}/conf.
+                is_here = self._project.is_on_disk and source.is_relative_to(self._project.root)
+                is_new = not (is_here and os.path.lexists(source))
+                mounts.create_on_first_start(service, mount, self._deployed, is_new=is_new)
+        # An old cluster leaves no choice, so nothing is decided yet.
+        if self._decisions and not self._deployed.is_old:
+            self._stack.setdefault("Labels", {})[LABEL] = to_label(self._decisions)
+        return [self._outcome(path) for path in self._uses]
+
+    def _add_inner_uses(self) -> None:
+        written = [use for each in self._uses.values() for use in each if use.path in self._local]
+        for use in written:
+            for inner in mounts.add_inner(use, self._decisions):
+                path, is_known = inner.path, inner.path in self._uses
+                self._uses.setdefault(path, []).append(inner)
+                if not is_known:
+                    self._sources[path] = self._sources[use.path] / os.path.relpath(path, use.path)
+                    with self._reporting(path):
+                        self._decisions[path] = self._decide(path)
+
+    @contextlib.contextmanager
+    def _reporting(self, path: str) -> Iterator[None]:
+        try:
+            yield
+        except TooLarge:
+            why = (
+                f"it is too large: a deployment sends at most {BYTES_MAX >> 20} MiB of mounted "
+                f"files, and {FILES_MAX} for each path; remove the mount, write build: with a "
+                f"Dockerfile, and there: COPY {path} {self._uses[path][0].mount['Target']}"
+            )
+            if self._decisions[path].kind == "volume" and not self._decisions[path].choice:
+                why += f"; or, if it is data that may stay here, add: {flag(path, 'volume')}"
+        except Invalid as error:
+            why = str(error)
+        except OSError as error:
+            why = f"{error.filename}: {error.strerror}; make it readable, or remove it"
+        else:
+            return
+        self._project.problems.add(self._uses[path][0].keys, f'cannot mount "{path}": {why}')
+
+    def _decide(self, path: str) -> Decision:
+        choice, is_old = self._choices.get(path, ""), self._deployed.is_old
+        bind = self._decider.as_bind(path, choice, is_forced=is_old)
+        if bind is not None and bind.source.startswith("/"):
+            return bind
+        if not self._project.is_on_disk and path not in self._deployed.decisions:
+            raise Invalid(
+                "this compose file has no directory; use an absolute path on the nodes, a named "
+                "volume, or: shoal stack deploy"
+            )
+        if is_old:
+            raise Invalid(
+                f"only bind mounts are possible until all managers have release {RELEASE}"
+            )
+        local = (
+            self._checkout.kind_of(self._sources[path]) if self._project.is_on_disk else "unknown"
+        )
+        decision = self._decider.as_own(path, choice, local)
+        self._local[path] = local
+        return decision
+
+    def _pack(self, path: str) -> int:
+        """Add the files of `path` to the stack. Return the number of their secrets."""
+        decision, before = self._decisions[path], self._deployed.decisions.get(path)
+        if self._local[path] in ("missing", "unknown"):
+            # A checkout without the data directory must not take away what another one has sent.
+            is_deleted = any(self._local.get(one) == "directory" for one in parents_of(path))
+            if is_deleted and decision.is_file:
+                raise Invalid(
+                    "it was deployed, but is missing here; restore it, or remove the mount"
+                )
+            parts = before.parts if before is not None and not is_deleted else 0
+            mounts.keep_archive(self._stack, path, parts)
+            return parts
+        source = self._sources[path]
+        inner = {
+            other: other.removeprefix(f"{path}/")
+            for other in self._uses
+            if path in parents_of(other)
+        }
+        files = self._checkout.read(
+            path, source, decision, {source / one for one in inner.values()}
+        )
+        self._check_unsent(path, files)
+        self._files[path] = files
+        sent = files.sent + [
+            ProjectFile(f"{name}/{file.path}".rstrip("/"), file.data, file.mode)
+            for other, name in inner.items()
+            if other in self._files and mounts.is_part_of(self._decisions[other], decision)
+            for file in self._files[other].sent
+        ]
+        archive = project_mounts.pack(sent)
+        if (size := sum(len(file.data or b"") for file in sent)) > self._room:
+            raise TooLarge
+        self._room -= size
+        mounts.add_archive(self._stack, path, archive)
+        return len(archive)
+
+    def _check_unsent(self, path: str, files: Files) -> None:
+        """Raise Invalid if the user has to know first that some files stay on this computer."""
+        decision, before = self._decisions[path], self._deployed.decisions.get(path)
+        if not (files.databases or files.leftovers) or path in self._choices:
+            return
+        if decision.kind == "copy":
+            if decision.is_file or files.leftovers:
+                raise Invalid(f"{_unsent(path, files)}; to send it, add: {flag(path, 'copy')}")
+            return
+        is_first = before is None and not self._deployed.has_volume(decision.source)
+        loses_files = before is not None and before.parts and files.leftovers and not files.sent
+        if is_first or loses_files:
+            why = f"{_unsent(path, files)}; to go on without that, add: {flag(path, 'volume')}"
+            other = " (with =copy, all but databases is sent)" if files.leftovers else ""
+            raise Invalid(why + other)
+
+    def _outcome(self, path: str) -> Outcome:
+        decision, before = self._decisions[path], self._deployed.decisions.get(path)
+        files = self._files.get(path, Files([], [], []))
+        count = sum(file.data is not None for file in files.sent)
+        contents = f"{count} file{'s' * (count != 1)} of the project"
+        if path not in self._files and decision.parts:
+            contents = "its deployed files"
+        warning, is_news = "", before != decision
+        if decision.kind == "bind":
+            place = decision.node or "the nodes"
+            text = f"bind mount of {decision.source} on {place}; nothing is sent"
+            is_news |= decision.source != str(self._sources[path])
+            if self._deployed.is_old:
+                text += f" until all managers have release {RELEASE}"
+        elif decision.kind == "volume":
+            text = f"{decision.subpath} in " * bool(decision.subpath) + f"volume {decision.source}"
+            text += f", with {contents}" if decision.parts and not decision.is_file else ""
+        elif decision.is_file:
+            text = "file, sent with the deployment"
+            if any(use.is_writable for use in self._uses[path]):
+                text += "; what a task writes to it is not kept"
+        else:
+            text = f"read-only directory, with {contents}"
+        if (files.databases or files.leftovers) and not decision.choice:
+            warning = f"{path}: {_unsent(path, files)}"
+            if files.leftovers:
+                warning += f"; to send all but databases, add: {flag(path, 'copy')}"
+        return Outcome(path, decision, text, is_news, warning)
+
+
+def _unsent(path: str, files: Files) -> str:
+    names = files.databases + files.leftovers
+    shown = ", ".join(names[:_NAMES_SHOWN]) + ", …" * (len(names) > _NAMES_SHOWN)
+    if files.databases:
+        return f"this computer's database is not sent ({shown})"
+    if path.startswith("~"):
+        return f"your home directory's content is not sent ({shown})"
+    return f"what git ignores or a container has written is not sent ({shown})"

@@ -1,0 +1,82 @@
+"""Finds the mounts of a stack whose source is a relative path. Does no I/O."""
+
+import posixpath
+from collections.abc import Iterator
+from pathlib import Path, PurePosixPath
+from typing import NamedTuple
+
+import msgspec
+
+from common.compose.containers import Spec
+from common.compose.paths import RelativeSource
+from common.compose.problems import Keys
+from common.compose.project import Project
+from common.compose.translations import container_of
+from common.model import databases
+from common.model.task import ContainerSpec
+
+
+class Use(NamedTuple):
+    """One mount of a relative path. `mount` is the bind mount in the spec of `service`."""
+
+    path: str  # the same in every checkout, such as ./data
+    service: Spec
+    mount: Spec
+    keys: Keys
+
+    @property
+    def is_writable(self) -> bool:
+        return not self.mount.get("ReadOnly")
+
+
+def binds_of(service: Spec) -> list[Spec]:
+    mounts = container_of(service).get("Mounts") or ()
+    return [one for one in mounts if one.get("Type") == "bind" and one.get("Source")]
+
+
+def find_uses(project: Project, stack: Spec) -> dict[str, list[Use]]:
+    """Return the mounts of each relative path. A directory comes before the paths in it."""
+    found: dict[str, list[Use]] = {}
+    for service in stack["Services"]:
+        name = service["Name"].removeprefix(f"{stack['Name']}_")
+        binds = {(one["Source"], one.get("Target")): one for one in binds_of(service)}
+        for index, item in enumerate(project.tree["services"][name]["volumes"] if binds else ()):
+            text = item.get("source") if isinstance(item, dict) else item
+            if not isinstance(text, RelativeSource):
+                continue
+            target = item.get("target") if isinstance(item, dict) else text.split(":")[1]
+            if mount := binds.pop((text.source, target), None):
+                path, keys = text.relative_to(project.root), ("services", name, "volumes", index)
+                found.setdefault(path, []).append(Use(path, service, mount, keys))
+    return dict(sorted(found.items(), key=lambda item: item[0].split("/")))
+
+
+def parents_of(path: str) -> Iterator[str]:
+    """Yield the directories that contain a relative path, the nearest first."""
+    while posixpath.basename(path) != ".." and (path := posixpath.dirname(path)):
+        yield path
+
+
+def database_directories(stack: Spec) -> Iterator[Path]:
+    """Yield the directories in which `docker compose up` would keep the stack's databases."""
+    for service in filter(binds_of, stack["Services"]):
+        container = msgspec.convert(
+            msgspec.to_builtins(container_of(service), enc_hook=str), ContainerSpec
+        )
+        data = databases.data_of(container, databases.served_by(container))
+        if data is not None and data.mount.type == "bind":
+            yield Path(data.mount.source, data.path)
+
+
+_SETTINGS = ".cfg .cnf .conf .hcl .ini .json .properties .toml .xml .yaml .yml .acl"
+_CODE = ".css .html .js .lua .php .py .rb .sh .sql .template .tmpl .txt"
+_OTHER = ".crt .db .env .key .log .pem .sock .sqlite .sqlite3 /Caddyfile htpasswd"
+
+
+def is_settings_file(path: str) -> bool:
+    return PurePosixPath(path).suffix in _SETTINGS.split()
+
+
+def is_named_like_file(path: str) -> bool:
+    """Whether a missing path was hardly meant to become a directory."""
+    return path.endswith(tuple(f"{_SETTINGS} {_CODE} {_OTHER}".split()))
