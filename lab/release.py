@@ -21,14 +21,14 @@ _PACKAGES = ("common", "manager", "node", "worker")  # the Python packages that 
 
 
 def extract(version: str, directory: Path) -> Path:
-    """Write the daemon's code of a release to `directory`, unless it exists. Return it.
+    """Write the daemon and the command of a release to `directory`, unless it exists. Return it.
 
     Raises LabError if git does not have the release, for example in a shallow clone.
     """
     if directory.exists():
         return directory
     commit = COMMITS[version]
-    command = ["git", "-C", str(PRESENT), "archive", commit, *_PACKAGES]
+    command = ["git", "-C", str(PRESENT), "archive", commit, "cli", *_PACKAGES]
     done = subprocess.run(command, capture_output=True, check=False)
     if done.returncode != 0:
         reason = done.stderr.decode(errors="replace").strip()

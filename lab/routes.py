@@ -87,9 +87,10 @@ class Answer(NamedTuple):
 
 
 class Client:
-    """Connects to the ports 80 and 443 of a machine, from the lab's switch."""
+    """Connects to `port` of a machine, or with TLS to 443, from the lab's switch."""
 
-    def __init__(self, cluster: Cluster, address: str) -> None:
+    def __init__(self, cluster: Cluster, address: str, port: int = 80) -> None:
+        self._port = port
         self._cluster = cluster
         self._address = address
 
@@ -98,7 +99,7 @@ class Client:
             plain = thread.submit(self._socket).result()
         try:
             plain.settimeout(30 * patience())
-            plain.connect((self._address, 443 if tls else 80))
+            plain.connect((self._address, 443 if tls else self._port))
         except OSError:
             plain.close()
             raise
