@@ -1,0 +1,133 @@
+"""Causes faults while visitors use a site, and checks what Shoal promises for each. Needs root.
+
+The peers play each row at the same time, in labs of their own: release 0.4.0, and Docker Swarm if
+dockerd is installed. Exits with 1 if this code breaks a promise, or if a row could not be played.
+"""
+
+import argparse
+import contextlib
+import os
+import shutil
+import sys
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from typing import TypeVar
+
+from bench.docker_swarm import DockerCluster
+from bench.faults import promises, rows
+from bench.faults.rows import ROWS, Row
+from bench.faults.site import Site, SwarmSite
+from bench.faults.visitors import Record
+from lab import release
+from lab.cluster import Cluster
+from lab.machine import DaemonEnded
+from lab.namespaces import LabError
+
+T = TypeVar("T")
+OWN, EARLIER, SWARM = "Shoal", "0.4.0", "Swarm"
+_COLUMNS = "  {:<8}{:>17}{:>12}{:>15}{:>16}  {}"
+
+
+def main() -> None:
+    args = _parse_arguments()
+    peers = [EARLIER, SWARM] if shutil.which("dockerd") else [EARLIER]
+    names = args.rows or list(ROWS)
+    with contextlib.ExitStack() as stack:
+        sides = [OWN] if args.alone else [OWN, *peers]
+        sites = {side: _create_site(side, stack, args.logs) for side in sides}
+        running = {side: sites[side] for side in _on_each(sites, lambda site: site.up())}
+        if OWN not in running:
+            sys.exit(1)
+        headings = ("failed requests", "errors for", "slowest answer", "replaced tasks", "promise")
+        print(_COLUMNS.format("", *headings))
+        failed = [name for name in names if not _play(name, running, verbose=args.verbose)]
+    print(f"\nFailed: {' '.join(failed)}" if failed else "\nShoal kept each promise.")
+    sys.exit(1 if failed or running != sites else 0)
+
+
+def _parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python -m bench.faults", description=__doc__)
+    parser.add_argument("rows", nargs="*", metavar="ROW", help=f"{', '.join(ROWS)} (default: all)")
+    parser.add_argument("--alone", action="store_true", help="leave out the peers")
+    parser.add_argument("--verbose", action="store_true", help="print all failures and events")
+    parser.add_argument("--logs", type=Path, metavar="DIRECTORY", help="keep the daemons' logs")
+    args = parser.parse_args()
+    if unknown := set(args.rows) - set(ROWS):
+        parser.error(f"no row {min(unknown)!r}; there are: {', '.join(ROWS)}")
+    if os.geteuid() != 0:
+        parser.error("lab machines need root")
+    if args.logs:
+        args.logs.mkdir(parents=True, exist_ok=True)
+    return args
+
+
+def _create_site(side: str, stack: contextlib.ExitStack, logs: Path | None) -> Site:
+    prefix = f"faults-{os.getpid()}-{side.lower().replace('.', '')}"
+    cluster = DockerCluster(prefix) if side == SWARM else Cluster(prefix)
+    stack.callback(cluster.down)
+    if logs:
+        stack.callback(cluster.each, lambda one: shutil.copy(one.log, logs / f"{side}-{one.name}"))
+    if side == EARLIER:
+        return Site(cluster, release.extract(EARLIER, cluster.directory / "release"))
+    return SwarmSite(cluster) if side == SWARM else Site(cluster)
+
+
+def _on_each(sites: dict[str, Site], work: Callable[[Site], T]) -> dict[str, T]:
+    """Do `work` on all sites at once. Return the results of those where it succeeded."""
+    with ThreadPoolExecutor() as threads:
+        running = {side: threads.submit(work, site) for side, site in sites.items()}
+    results = {}
+    for side, future in running.items():
+        try:
+            results[side] = future.result()
+        except (LabError, DaemonEnded) as error:
+            print(f"  {side:<8}not measured: {error}", flush=True)
+    return results
+
+
+def _play(name: str, sites: dict[str, Site], *, verbose: bool) -> bool:
+    """Play and print a row. Return whether all sides were measured, and the promise held."""
+    row = ROWS[name]
+    print(f"{name}: {row.title}", flush=True)
+    sites = {side: site for side, site in sites.items() if side != SWARM or row.on_swarm}
+    ready = {side: sites[side] for side in _on_each(sites, partial(rows.prepare, row=row))}
+    records = _on_each(ready, partial(rows.play, row=row))
+    for side, record in records.items():
+        _print(side, row, record, verbose=verbose)
+    return len(records) == len(sites) and not _broken(row, records[OWN])
+
+
+def _broken(row: Row, record: Record) -> list[str]:
+    return rows.broken(record, [*row.outcomes, *row.limits])
+
+
+def _print(side: str, row: Row, record: Record, *, verbose: bool) -> None:
+    if side == SWARM:
+        print(_COLUMNS.format(side, "", "", "", len(record.replaced), "; ".join(record.errors)))
+        notes = []
+    else:
+        broken = _broken(row, record)
+        waits = [one.ended - one.began for one in record.requests if not one.failed]
+        failed = f"{len(record.failed)} of {len(record.requests)}"
+        times = (f"{record.error_s:.1f} s", f"{max(waits, default=0):.1f} s")
+        verdict = "broken" if broken else "holds"
+        print(_COLUMNS.format(side, failed, *times, len(record.replaced), verdict))
+        notes = [*broken] if verbose or side == OWN else []
+    if "replacement" in record.events:
+        notes.append(f"successors start after {record.events['replacement']:.1f} s")
+    if verbose:
+        notes += promises.summarize(record.failed, "failed")
+        events = {**record.events, **record.websockets}.items()
+        notes.append(", ".join(f"{name} {at:.1f} s" for name, at in events if at is not None))
+        notes += [f"replaced: {', '.join(record.replaced)}"] if record.replaced else []
+    for note in dict.fromkeys(notes):
+        print(f"{'':<10}{note}")
+
+
+if __name__ == "__main__":
+    try:
+        main()
+    except LabError as error:
+        sys.exit(f"bench.faults: {error}")

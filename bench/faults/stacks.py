@@ -1,0 +1,91 @@
+"""The compose files of the site, and their images."""
+
+import random
+from pathlib import Path
+from typing import Any
+
+from lab import stand_ins
+
+START_S = 15  # how long `solo` takes to start
+SOLO_PORT = 8080  # in the routing mesh
+FRONT_PORT = 8081  # leads to the task on the same node
+PYTHON = "python:3.13"
+_CHECKS = {"interval": "5s", "start_period": "2m", "start_interval": "250ms"}
+
+
+def archives() -> list[Path]:
+    return [path for path in stand_ins.shop() if path.name.startswith(("python-", "postgres-"))]
+
+
+def site(release: int) -> dict[str, Any]:
+    """Return the main stack. A new release changes `web` and `front`."""
+    settings = {"PGHOST": "db", "PGUSER": "postgres", "PGPASSWORD": "lab", "RELEASE": str(release)}
+    web = _app(0, replicas=3, placement={"max_replicas_per_node": 1}, labels=_route("web"))
+    front = _app(0, mode="global") | {
+        "ports": [{"target": 8000, "published": FRONT_PORT, "mode": "host"}],
+        "depends_on": ["web"],
+    }
+    return _project(
+        "data",
+        web=web | {"environment": settings},
+        front=front | {"environment": settings},
+        solo=_app(START_S, labels=_route("solo")) | {"ports": [f"{SOLO_PORT}:8000"]},
+        db={
+            "image": "postgres:17",
+            # Each request that waits for the end of a fault has a connection of its own.
+            "command": "postgres -c max_connections=300",
+            "environment": {"POSTGRES_PASSWORD": "lab"},
+            "volumes": ["data:/var/lib/postgresql/data"],
+            "healthcheck": {"test": "pg_isready -q -h 127.0.0.1 -U postgres", **_CHECKS},
+        },
+    )
+
+
+def blog(release: int, directory: Path) -> dict[str, Any]:
+    """Return a stack whose server shares a volume with a worker that ignores its stop signal.
+
+    Its image is built from `directory`, so a node that has not run it has to unpack it.
+    """
+    (directory / "assets").write_bytes(random.Random(0).randbytes(20 << 20))
+    (directory / "Dockerfile").write_text(f"FROM {PYTHON}\nCOPY assets /\n")
+    shared = {"volumes": ["uploads:/uploads"], "environment": {"RELEASE": str(release)}}
+    server = _app(0, labels=_route("blog"), update_config={"order": "stop-first"})
+    del server["image"]
+    work = ["sh", "-c", "while :; do date >>/uploads/log; sleep 60; done"]
+    return _project(
+        "uploads",
+        server=server | shared | {"build": "."},
+        worker={"image": PYTHON, "command": work} | shared,
+    )
+
+
+def job() -> dict[str, Any]:
+    """Return the spec of a job without a second attempt. It works until `Site.hurry` ends it."""
+    work = ["sh", "-c", "trap 'exit 1' TERM; until [ -e /tmp/go ]; do sleep 0.5; done"]
+    return {
+        "Name": "job",
+        "Mode": {"ReplicatedJob": {"MaxConcurrent": 1, "TotalCompletions": 1}},
+        "TaskTemplate": {
+            "ContainerSpec": {"Image": PYTHON, "Command": work},
+            "RestartPolicy": {"Condition": "none"},
+        },
+    }
+
+
+def _project(volume: str, **services: object) -> dict[str, Any]:
+    configs = {"app": {"file": str(Path(__file__).with_name("app.py"))}}
+    return {"services": services, "volumes": {volume: {}}, "configs": configs}
+
+
+def _app(start_s: int, **deploy: object) -> dict[str, Any]:
+    return {
+        "image": PYTHON,
+        "command": ["python", "/app", str(start_s)],
+        "configs": ["app"],
+        "healthcheck": {"test": ["CMD", "nc", "127.0.0.1", "8000", "-e", "true"], **_CHECKS},
+        "deploy": deploy,
+    }
+
+
+def _route(name: str) -> dict[str, str]:
+    return {"shoal.route": f"{name}.test:8000"}
