@@ -46,6 +46,7 @@ class Machine(Namespaces):
         self.cgroup_parent = cgroup_parent
         self.api = Api(self.run_dir / "shoal.sock")
         self._switch = switch
+        self._frozen: set[Process] = set()
         # The daemon's settings, which it reads at its next start.
         self.settings = dict(settings or {})
 
@@ -162,15 +163,18 @@ class Machine(Namespaces):
         """Pause the machine as a hypervisor does: nothing runs, and its packets are lost."""
         init = self._require_init()
         self._switch.drop(self.name, "frozen")
-        stopped: set[Process] = set()
-        while running := process.tree(init) - stopped:  # they may have forked meanwhile
+        self._frozen = set()
+        while running := process.tree(init) - self._frozen:  # they may have forked meanwhile
             for one in running:
                 one.signal(signal.SIGSTOP)
-            stopped |= running
+            self._frozen |= running
 
     def thaw(self) -> None:
         """Let a frozen machine continue. Its clocks have not stood still. Safe to repeat."""
-        stopped = process.tree(self._require_init())
+        init = self._require_init()
+        # On a busy computer, a second search would make the freeze noticeably longer.
+        stopped = self._frozen if init in self._frozen else process.tree(init)
+        self._frozen = set()
         self._switch.clear(self.name, "frozen")
         for one in stopped:
             one.signal(signal.SIGCONT)

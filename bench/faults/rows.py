@@ -65,7 +65,7 @@ def play(site: Site, row: Row) -> Record:
             machine.heal()
     wait_until(lambda: bool(site.cluster.leader() and site.tasks(SOLO)), "there is a quorum", 60)
     after = site.services_by_task()
-    record.replaced = sorted(name for task, name in before.items() if task not in after)
+    record.replaced = sorted(name for task, name in after.items() if task not in before)
     return record
 
 

@@ -65,7 +65,7 @@ class Site:
             self.wait_running(service, count)
 
     def wait_answers(self, kinds: Sequence[str]) -> None:
-        """Wait for a series of answers at each node. It also clears the pools of dead connections."""
+        """Wait for a series of answers at each node. It rids the pools of dead connections."""
 
         def all_answer() -> bool:
             for machine in self.cluster.machines * 3:
@@ -143,7 +143,7 @@ class Site:
         return list(filter(_is_wanted, self.tasks(service)))
 
     def services_by_task(self) -> dict[str, str]:
-        """Return the service's name for the id of each task that has not been given up."""
+        """Return the service's name for the id of each task that a node should run."""
         names, tasks = self._service_names(), self.manager.api.get("/tasks")
         kept = filter(_is_wanted, tasks)
         return {task["ID"]: names[task["ServiceID"]] for task in kept if task["ServiceID"] in names}

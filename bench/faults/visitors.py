@@ -53,7 +53,7 @@ class Record:
     websockets: dict[str, float | None] = field(default_factory=dict)  # when each one ended
     events: dict[str, float] = field(default_factory=dict)
     original: str = ""  # the host name of the task that `solo` had at the beginning
-    replaced: list[str] = field(default_factory=list)  # the service of each task that was given up
+    replaced: list[str] = field(default_factory=list)  # the service of each new task, at the end
     job_states: list[str] = field(default_factory=list)  # of each of the job's tasks, at the end
     errors: list[str] = field(default_factory=list)  # of commands, and of waiting in vain
 
