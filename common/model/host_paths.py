@@ -1,4 +1,4 @@
-"""Which nodes have a path: the request and the answer of `POST /nodes/paths`."""
+"""Which nodes have a path: the request and the answer of `POST /shoal/nodes/paths`."""
 
 from typing import Literal
 
