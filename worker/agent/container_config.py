@@ -4,6 +4,7 @@ If the task needs something that this node cannot provide, an error says what is
 task is REJECTED.
 """
 
+import re
 from collections.abc import Iterable, Iterator, Mapping
 
 import msgspec
@@ -33,6 +34,8 @@ from worker.network.model import ISOLATED, Attachment, HostPort
 from worker.volumes.cluster_volumes import Mounted
 
 _NONE: Mapping[str, Mounted] = {}
+# A host in a command: http://HOST, USER@HOST, -h HOST, --host=HOST, or HOST:PORT
+_HOST = re.compile(r"""(?://|@|\s-h\s?|\s--host[=\s])["']?([\w.-]+)|[\s"']([\w.-]+):\d""")
 _ID_MAX = 2**32 - 1  # of users and groups
 
 
@@ -149,7 +152,7 @@ def _host(
         dns=(dns.nameservers or None) if dns else None,
         dns_search=(dns.search or None) if dns else None,
         dns_options=(dns.options or None) if dns else None,
-        extra_hosts=_extra_hosts(spec.hosts),
+        extra_hosts=_extra_hosts((*spec.hosts, *_checked_hosts(task, spec))),
         group_add=spec.groups or None,
         readonly_rootfs=spec.read_only,
         cap_add=spec.capability_add or None,
@@ -213,6 +216,23 @@ def _mount(mount: Mount, names: Context, volumes: Mapping[str, Mounted]) -> Moun
     return replace(
         mount, source=expand_source(mount.source, names), target=target, volume_options=options
     )
+
+
+def _checked_hosts(task: Task, spec: ContainerSpec) -> Iterator[str]:
+    """Yield lines of /etc/hosts for the names by which the health check calls its own service.
+
+    At the virtual IP, other tasks would answer, and make a broken one look healthy.
+    """
+    command = " ".join(spec.healthcheck.test or ()) if spec.healthcheck else ""
+    if not (called := {(one or other).lower() for one, other in _HOST.findall(command)}):
+        return
+    called -= {name.lower() for line in spec.hosts for name in line.split()[1:]}
+    aliases = {wish.target: wish.aliases for wish in task.spec.networks}
+    for network in task.networks_attachments:
+        for name in (task.service_annotations.name, *aliases.get(network.network_id, ())):
+            if name.lower() in called and network.addresses:
+                called.remove(name.lower())
+                yield f"{network.addresses[0].partition('/')[0]} {name}"
 
 
 def _extra_hosts(lines: tuple[str, ...]) -> tuple[str, ...] | None:

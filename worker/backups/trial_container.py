@@ -42,6 +42,9 @@ def trial_of(
     names = {record.config.hostname, (record.config.labels or {}).get(SERVICE_NAME, "")}
     names |= {alias for network in record.attachments for alias in network.aliases}
     hosts = [line for line in host.extra_hosts or () if not line.endswith(HOST_GATEWAY)]
+    own = {network.address.partition("/")[0] for network in record.attachments}
+    names |= {line.partition(":")[0] for line in hosts if line.partition(":")[2] in own}
+    hosts = [line for line in hosts if line.partition(":")[2] not in own]
     hosts += [f"{name}:127.0.0.1" for name in sorted(names) if name]
     config = replace(
         record.config, image=record.image_id, entrypoint=(record.path,), cmd=record.args, labels={}

@@ -6,6 +6,9 @@ But for a task of a stack, a service of that stack comes before all others that 
 
 Names of inactive tasks are skipped. If nothing else has the name, the answer is that it does not
 exist, and other DNS servers are not asked.
+
+While a service has no active task, its name leads each of its tasks to itself. Otherwise, a health
+check that calls this name could never pass.
 """
 
 import random
@@ -104,7 +107,8 @@ def lookup(table: Directory, scopes: Sequence[Scope], name: str) -> Found | None
         matches = _in_stacks(matches, _own_stacks(table, scopes)) or matches
     found = None
     for match in matches:
-        found = _found(table, _where_served(table, match, matches) if len(matches) > 1 else match)
+        served = _where_served(table, match, matches) if len(matches) > 1 else match
+        found = _own_addresses(table, scopes, served) or _found(table, served)
         if found.exists:
             break
     return found
@@ -136,6 +140,18 @@ def _where_served(table: Directory, match: _Match, matches: Sequence[_Match]) ->
         if other.items == match.items and any(table.is_served(other.network_id, id) for id in ids):
             return other
     return match
+
+
+def _own_addresses(table: Directory, scopes: Sequence[Scope], match: _Match) -> Found | None:
+    """Return the asker's addresses, if `match` is its own service, and that has no active task."""
+    ids = {item.service_id for item in match.items if isinstance(item, ServiceEntry)}
+    if match.tasks or not ids or any(table.is_served(match.network_id, id) for id in ids):
+        return None
+    address = next(scope.address for scope in scopes if scope.network_id == match.network_id)
+    for item in table.at(match.network_id, address):
+        if isinstance(item, OverlayEndpoint) and item.service_id in ids:
+            return Found([*item.addresses])
+    return None
 
 
 def _stacks(item: NetworkItem | None) -> set[str]:
