@@ -64,6 +64,7 @@ def make_agent(
         peers=peers,
         proxy=handlers.proxy,
         sockets=handlers.sockets,
+        project_directory=worker.agent_directory / "project",
         is_backend=worker.networks.is_backend,
     )
     description.task_warnings = executor.warnings

@@ -62,8 +62,11 @@ def from_label(text: str) -> tuple[ProjectMount, ...]:
 
 
 def of(spec: ContainerSpec | None) -> tuple[ProjectMount, ...]:
-    """Return the project mounts of a container. Raises Invalid."""
-    return from_label(spec.labels[LABEL]) if spec is not None and LABEL in spec.labels else ()
+    """Return the project mounts of a container whose spec has passed `check`."""
+    try:
+        return from_label(spec.labels[LABEL]) if spec is not None and LABEL in spec.labels else ()
+    except Invalid:  # earlier releases have stored any label
+        return ()
 
 
 def pack(files: Iterable[ProjectFile]) -> tuple[bytes, ...]:
@@ -128,7 +131,7 @@ def check(spec: ContainerSpec) -> None:
 
     An entry whose volume or bind mount was removed, as by `--mount-rm`, has no effect.
     """
-    mounts = of(spec)
+    mounts = from_label(spec.labels.get(LABEL, "[]"))
     if len(mounts) > MOUNTS_MAX:
         raise Invalid(f"{len(mounts)} paths of the project are mounted; use at most {MOUNTS_MAX}")
     given = {secret.file.name for secret in spec.secrets if secret.file}

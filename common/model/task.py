@@ -306,6 +306,8 @@ class TaskStatus(Model, frozen=True, kw_only=True):
     # The paths that the container's image declares as VOLUME. A manager of release 0.3.0 drops
     # them, and the agent reports them again.
     image_volumes: tuple[str, ...] = ()
+    # Paths in the container at which the application's file was kept instead of the project's
+    kept_files: tuple[str, ...] = ()
 
 
 class NetworkAttachment(Model, frozen=True, kw_only=True):
@@ -364,6 +366,7 @@ class Task(Object, frozen=True, kw_only=True):
     waits_for: str = ""  # why the task waits in state NEW, such as for another service
     leaving: bool = False  # the task will move to another node, to balance the load
     start_after: dt.datetime | None = None  # a READY task waits until this time (restart delay)
+    new_directories: tuple[str, ...] = ()  # sources of bind mounts that its node may create
 
     @property
     def stack(self) -> str:

@@ -13,6 +13,7 @@ new node sends `GET /volumes/MOVE` to the old node's cluster listener, over mutu
 
 import msgspec
 
+from common.model.host_paths import PathKind
 from common.model.node import VolumeInventory
 from common.protocol.backups import BackupResult, BackupTask
 
@@ -31,6 +32,7 @@ DISCARD = "discard"  # remove the unfinished copy, and stop offering the volume 
 REMOVE = "remove"  # remove the volume `name`, and the containers of ended tasks that have it
 MARK = "mark"  # write `marks` next to the files of their volumes; missing volumes are skipped
 BACKUPS = "backups"  # do the task `backup`; see `backups.py`
+FIND_PATHS = "find-paths"  # say which of `paths` the node has
 CANCEL = "cancel"  # stop working on the request with this id
 
 
@@ -85,6 +87,7 @@ class VolumeRequest(msgspec.Struct, frozen=True, kw_only=True, tag="volume"):
     old_name: str = ""
     marks: dict[str, VolumeMark] = {}  # by the name of the volume
     backup: BackupTask | None = None
+    paths: tuple[str, ...] = ()
 
 
 class LocalVolume(msgspec.Struct, frozen=True, kw_only=True):
@@ -110,6 +113,7 @@ class VolumeReply(msgspec.Struct, frozen=True, kw_only=True, tag="volume-is"):
     free_bytes: int = 0  # free bytes on the disk with the node's volumes
     copied_bytes: int = 0
     backup: BackupResult | None = None
+    paths: dict[str, PathKind] = {}
 
 
 class VolumesChanged(msgspec.Struct, frozen=True, kw_only=True, tag="volumes-changed"):

@@ -7,6 +7,7 @@ function yields what is not allowed, in words that follow "use".
 from collections.abc import Iterator
 
 from common.docker.driver_opts import ENDPOINT_SYSCTLS
+from common.model import project_mounts
 from common.model.extension_labels import PREFIX, STACK
 from common.model.mounts import Mount
 from common.model.network import ENCRYPTED, IPAM, OVERLAY, NetworkSpec
@@ -76,7 +77,9 @@ def _beyond_container(spec: ContainerSpec, stack: str) -> Iterator[str]:
         if name.upper().removeprefix("CAP_") not in CAPABILITIES:
             yield f"the capability {name[:80]} (CapabilityAdd)"
     for name, value in spec.labels.items():
-        if name.startswith((PREFIX, "com.docker.swarm.")) or (name == STACK and value != stack):
+        is_reserved = name.startswith((PREFIX, "com.docker.swarm."))
+        # Project mounts act only on the secrets and mounts of the spec, which are checked anyway.
+        if (is_reserved and name != project_mounts.LABEL) or (name == STACK and value != stack):
             yield f"the container label {name[:80]}"
     for name in spec.sysctls:
         if name not in SYSCTLS and not name.startswith(_SYSCTL_PREFIXES):

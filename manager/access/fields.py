@@ -137,11 +137,11 @@ SHOWN: dict[type[Struct], Fields] = {kind: WRITTEN[kind] for kind in _AS_WRITTEN
     task.Task: Fields(
         f"{_OBJECT} name labels spec service_id slot node_id service_annotations status"
         " desired_state spec_version job_iteration networks_attachments ports leaving start_after",
-        "assigned_generic_resources volumes waits_for",
+        "assigned_generic_resources volumes waits_for new_directories",
     ),
     task.TaskStatus: Fields(
         "timestamp state container_status port_status node_address boot_id",
-        "message err image_volumes",
+        "message err image_volumes kept_files",
     ),
     task.ContainerStatus: Fields("container_id pid exit_code"),
     task.PortStatus: Fields("ports"),

@@ -13,7 +13,7 @@ from common.clock import Clock
 from common.docker.list_filters import has_label, id_matches
 from common.errors import Conflict, Invalid, NotFound, NotSupported
 from common.ids import Ids
-from common.model import extension_labels, task_template
+from common.model import extension_labels, project_mounts, task_template
 from common.model.base import Model
 from common.model.caller import restricted_caller
 from common.model.image import RegistryAuth
@@ -472,6 +472,8 @@ def _complete(view: Tx, spec: ServiceSpec, service_id: str = "") -> ServiceSpec:
         check_managers(view, TIME_LIMITS, "time limits of jobs")
     if extension_labels.VOLUMES_WITH in spec.labels:
         check_managers(view, SIBLINGS, "roles of one image on one volume")
+    if project_mounts.of(spec.task_template.container_spec):
+        check_managers(view, project_mounts.RELEASE, "paths of projects, such as ./data,")
     route_checks.check_releases(view, spec, view.get(Service, service_id))
     route_checks.check_secrets_are_seen(view, spec, view.get(Service, service_id))
     if extensions.has_newer_times(spec.labels):

@@ -15,7 +15,7 @@ from common import generic_resources
 from common.docker import driver_opts, image_reference
 from common.docker.privileges import security_options
 from common.errors import Invalid, NotSupported
-from common.model import task_template
+from common.model import project_mounts, task_template
 from common.model.container import LOG_DRIVERS
 from common.model.mounts import Mount
 from common.model.service import EndpointSpec, ServiceMode, ServiceSpec, UpdateConfig
@@ -146,6 +146,7 @@ def container(spec: ContainerSpec) -> None:
     if spec.stop_grace_period is not None:
         _not_negative("stop grace period", spec.stop_grace_period)
     _mounts(spec)
+    project_mounts.check(spec)
     health(spec.healthcheck or HealthConfig())
 
 

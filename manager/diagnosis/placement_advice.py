@@ -3,6 +3,7 @@
 import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
+from common.model import project_mounts
 from common.model.caller import restricted_caller
 from common.model.node import Availability, Node, NodeState
 from common.model.remedy import Words, alternatives, command, joined, program
@@ -231,9 +232,12 @@ def _encryption(case: Case) -> Advice:
 
 
 def _release(case: Case) -> Advice:
+    what, release = "its image is shared", SHARED_IMAGES
+    if project_mounts.of(case.task.spec.container_spec):
+        what, release = "it mounts paths of its project", project_mounts.RELEASE
     return Advice(
-        (f"its image is shared, and Shoal is too old for that on {case.names}",),
-        (f"install release {SHARED_IMAGES} or a later one on {name_of(case.nodes[0])}",),
+        (f"{what}, and Shoal is too old for that on {case.names}",),
+        (f"install release {release} or a later one on {name_of(case.nodes[0])}",),
     )
 
 

@@ -12,7 +12,7 @@ import msgspec
 
 from common.docker.image_reference import is_shared
 from common.errors import Invalid
-from common.model import routes
+from common.model import project_mounts, routes
 from common.model.node import Node
 from common.model.task import Platform, Task
 from common.releases import is_older
@@ -176,14 +176,18 @@ def _encryption(task: Task) -> Filter | None:
 
 
 def _release(task: Task) -> Filter | None:
-    """Keep a shared image from older nodes, which would ask a registry for it."""
+    """Keep a task from nodes that would ignore its project mounts, or pull its shared image."""
     spec = task.spec.container_spec
-    if spec is None or not is_shared(spec.image):
+    if project_mounts.of(spec):
+        what, release = "paths of projects", project_mounts.RELEASE
+    elif spec is not None and is_shared(spec.image):
+        what, release = "shared images", SHARED_IMAGES
+    else:
         return None
     return Filter(
         Need.RELEASE,
-        lambda info, node: not is_older(node.description.engine.engine_version, SHARED_IMAGES),
-        "release too old for shared images on {}",
+        lambda info, node: not is_older(node.description.engine.engine_version, release),
+        f"release too old for {what} on {{}}",
     )
 
 

@@ -33,6 +33,7 @@ from manager.specs.local_volumes import has_local_data, has_paths, volume_mounts
 from manager.specs.unfit_nodes import CROWDED_OUT, lack_something
 from manager.store.change import Event
 from manager.store.view import Tx, View
+from manager.volume_rules import new_directories
 
 # Maximum number of tasks per transaction. More tasks would need a large Raft entry, and block the
 # event loop.
@@ -293,7 +294,11 @@ class Scheduler:
             claimed = self._nodes.claim(task.id) if claims else ()
             self._placed.add(task.id)
             found[task.id] = replace(
-                task, node_id=id, status=status, assigned_generic_resources=claimed
+                task,
+                node_id=id,
+                status=status,
+                assigned_generic_resources=claimed,
+                new_directories=new_directories.on_node(tx, task, id),
             )
         return found
 
@@ -357,6 +362,7 @@ class Scheduler:
         choices = None if has_volumes else self._choices
         placed, reason = self._choose(tx, tasks, now, choices)
         takes = has_volumes or bool(self._nodes.demand(tasks[0]).amount.generic)
+        takes |= bool(new_directories.candidates(tasks[0]))
         status = _assigned(now)
         for task in tasks:
             if (node_id := placed.get(task.id)) is None:
@@ -380,6 +386,7 @@ class Scheduler:
             status=status,
             assigned_generic_resources=claimed,
             volumes=volumes,
+            new_directories=new_directories.on_node(tx, task, node_id),
         )
 
     def _retry_later(self, tx: Tx, task: Task, reason: str, now: dt.datetime) -> None:

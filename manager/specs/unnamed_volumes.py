@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from common.model import extension_labels
+from common.model import extension_labels, project_mounts
 from common.model.mounts import Mount
 from common.model.remedy import OR, Words
 from common.model.service import Service, ServiceSpec
@@ -72,6 +72,11 @@ def losses(spec: ServiceSpec, declared: Iterable[str]) -> list[Loss]:
         return []
     container = spec.task_template.container_spec or ContainerSpec()
     mounts = {_clean(mount.target): mount for mount in container.mounts}
+    for own in project_mounts.of(container):  # in the compose file, these are bind mounts
+        if own.kind == "copy" or _clean(own.target) in mounts:
+            mounts[_clean(own.target)] = Mount(
+                type="bind", source=own.source or ".", target=own.target, read_only=own.read_only
+            )
     found = []
     for path in sorted({*mounts, *map(_clean, filter(None, declared))}):
         above = max((one for one in mounts if path.startswith(f"{one}/")), key=len, default="")

@@ -86,6 +86,8 @@ NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
         NewField(f"previous_spec.task_template.{_IMAGE}", "0.4.0", _RIGHTS_TO_IMAGES),
     ),
     Task: (
+        NewField("new_directories", "0.5.0", "paths of projects"),
+        NewField("status.kept_files", "0.5.0", "paths of projects"),
         NewField("networks_attachments.internal", "0.4.0", "marks of internal networks"),
         NewField(f"spec.{_TMPFS}", "0.2.0", _OPTIONS_OF_TMPFS),
         NewField(f"spec.{_API}", "0.3.0", _API_SOCKETS),

@@ -426,10 +426,10 @@ async def test_a_task_whose_start_hangs_fails_and_does_not_block_others(
         machine.boot_id = "second"
         start = machine.engine.start
 
-        async def hanging(task: Task) -> None:
+        async def hanging(task: Task) -> tuple[str, ...]:
             if task.id in hung:
                 await asyncio.Event().wait()
-            await start(task)
+            return await start(task)
 
         monkeypatch.setattr(machine.engine, "start", hanging)
         machine.start()

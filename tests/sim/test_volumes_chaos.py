@@ -121,11 +121,11 @@ class StorageMachine(Machine):
         self.storage = NodePlugin(self.disk, self)
         start = self.engine.start
 
-        async def checked(task: Task) -> None:
+        async def checked(task: Task) -> tuple[str, ...]:
             self.disk.must(self.id in self.disk.mounted, f"{task.id} starts without its volume")
             others = [machine.id for machine in world.machines if machine.running]
             self.disk.must(not others, f"{task.id} starts beside a task on {others}")
-            await start(task)
+            return await start(task)
 
         self.engine.start = checked  # type: ignore[method-assign]
 

@@ -117,7 +117,7 @@ class FakeEngine:
     async def try_start(self, task: Task) -> None:
         """Find nothing: `start_error` stands for the errors that only a start shows."""
 
-    async def start(self, task: Task) -> None:
+    async def start(self, task: Task) -> tuple[str, ...]:
         await self._work()
         if task.id not in self._containers:
             raise NotFound("no such container")
@@ -138,6 +138,10 @@ class FakeEngine:
             health=self.health,
             node_address=address,
         )
+        return ()
+
+    async def release(self, task_id: str) -> None:
+        """Do nothing: these containers have no project files."""
 
     async def open_routes(self, task: Task) -> str:
         return self.closed_port

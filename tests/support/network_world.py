@@ -67,7 +67,7 @@ class SandboxEngine(FakeEngine):
         super().__init__(rng)
         self._networks = networks
 
-    async def start(self, task: Task) -> None:
+    async def start(self, task: Task) -> tuple[str, ...]:
         await self._work()
         seen = self._containers.get(task.id)
         if seen is None:
@@ -87,6 +87,7 @@ class SandboxEngine(FakeEngine):
         self._count += 1
         pid = 1000 + self._count
         self.change(task.id, state="running", pid=pid, exit_code=0, node_address=box.node_address)
+        return ()
 
     async def stop(self, task: Task) -> None:
         await super().stop(task)

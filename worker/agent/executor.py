@@ -12,6 +12,7 @@ import functools
 import logging
 import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
@@ -20,7 +21,7 @@ from common.apart import calculate
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.config import ResourceAccess
 from common.errors import Conflict, NotFound
-from common.model import route_label, routes
+from common.model import project_mounts, route_label, routes
 from common.model.node import NodeDescription
 from common.model.task import PortConfig, PortStatus, Task
 from common.model.task_template import effort
@@ -33,6 +34,7 @@ from worker.agent.api_sockets import TARGET, ApiSockets
 from worker.agent.drain import drain
 from worker.agent.exec_clients import RunClients
 from worker.agent.exec_runner import NotStarted, Process
+from worker.agent.project_mounts import ProjectMounts
 from worker.agent.task_images import TaskImages
 from worker.agent.task_secrets import TaskFiles, wanted
 from worker.agent.task_states import ObservedContainer, VolumeUser
@@ -105,8 +107,11 @@ class Executor(Protocol):
         """Raise the error with which `start` would fail, as far as it can be known beforehand."""
         ...
 
-    async def start(self, task: Task) -> None:
-        """Start the task's container, and wait until its process runs."""
+    async def start(self, task: Task) -> tuple[str, ...]:
+        """Start the task's container, and wait until its process runs.
+
+        Return the value of `TaskStatus.kept_files`.
+        """
         ...
 
     async def open_routes(self, task: Task) -> str:
@@ -118,6 +123,13 @@ class Executor(Protocol):
 
         Before the signal, requests from proxies get up to one grace period, too. Returns when the
         container has ended.
+        """
+        ...
+
+    async def release(self, task_id: str) -> None:
+        """After a task's end, give the other users of its volumes their project files back.
+
+        Failures are only logged.
         """
         ...
 
@@ -164,6 +176,7 @@ class EngineExecutor:
         peers: "Callable[[Task], Awaitable[Peers | None]]",
         proxy: NodeProxy,
         sockets: ApiSockets,
+        project_directory: Path,
         is_backend: Callable[[str], bool] = lambda task_id: False,
     ) -> None:
         """Create an executor that uses this node's container engine.
@@ -183,6 +196,7 @@ class EngineExecutor:
         self._peers = peers
         self._proxy = proxy
         self._sockets = sockets
+        self._projects = ProjectMounts(project_directory, engine, images)
         self._is_backend = is_backend
         self._containers: dict[str, str] | None = None  # task id -> container id
         self._proven: dict[str, object] = {}  # service id -> what last started or was tried here
@@ -236,6 +250,8 @@ class EngineExecutor:
             auth = self._files.credentials(task)
             await self._images.ensure(image, auth, lambda: self._peers(task), task.stack)
             await self._check_image(task)
+        if project_mounts.of(task.spec.container_spec):
+            await self._files.ready(task, archives=True)
         await self._volumes.ready(task)
         await self._runs.wait(task)
 
@@ -262,6 +278,8 @@ class EngineExecutor:
             self._sockets.open(task.id)
             body = self._sockets.mounted(task.id, body)
         await self._check_image(task)  # again, because its tag may have moved since the pull
+        if project_mounts.of(task.spec.container_spec):
+            body = await self._projects.stage(task, body, self._files.archives(task))
         try:
             created = await self._engine.create(
                 add_assigned_resources(body, task.assigned_generic_resources, self._access),
@@ -290,16 +308,21 @@ class EngineExecutor:
     async def try_start(self, task: Task) -> None:
         # A trial costs a process. Once is enough for all replicas, and restarts need none.
         if self._proven.get(task.service_id) != _what_starts(task):
-            await self._engine.try_start(await self._filled(task))
+            mounts = project_mounts.of(task.spec.container_spec)
+            unfilled = [project_mounts.clean_target(m.target) for m in mounts if m.kind == "volume"]
+            await self._engine.try_start(await self._filled(task), unfilled)
             self._prove(task)
 
-    async def start(self, task: Task) -> None:
-        start = functools.partial(self._runs.start, task, await self._filled(task))
-        if routes.is_proxy(task):
-            await self._proxy.start(start, lambda: bool((c := self._find(task.id)) and c.live))
-        else:
-            await start()
+    async def start(self, task: Task) -> tuple[str, ...]:
+        container = await self._filled(task)
+        start = functools.partial(self._runs.start, task, container)
+        async with self._projects.starting(self._engine.find(container)) as kept:
+            if routes.is_proxy(task):
+                await self._proxy.start(start, lambda: bool((c := self._find(task.id)) and c.live))
+            else:
+                await start()
         self._prove(task)
+        return kept
 
     def _prove(self, task: Task) -> None:
         self._proven.pop(task.service_id, None)
@@ -346,13 +369,19 @@ class EngineExecutor:
             self._failed_stops.failed(f"cannot stop task {task.id}", error, task.id)
             raise
 
+    async def release(self, task_id: str) -> None:
+        if (container := self._find(task_id)) is not None:
+            await self._projects.release(container)
+
     async def remove(self, task_id: str) -> None:
+        await self.release(task_id)
         container = self._find(task_id)
         if container is not None:
             with contextlib.suppress(NotFound):
                 await self._engine.remove(container.id, force=True, volumes=True)
         self._known.pop(task_id, None)
         await self._sockets.remove(task_id)
+        await self._projects.remove(task_id)
 
     async def logs(self, task_id: str, request: LogRequest) -> AsyncGenerator[LogLine, None]:
         query = LogQuery(

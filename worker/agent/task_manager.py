@@ -78,6 +78,8 @@ class TaskManager:
         # again.
         self._revive = revive or status.boot_id not in ("", boot_id)
         self._removed = False
+        self._is_released = False
+        self._kept_files = status.kept_files
         self._listen_since: float | None = None  # when the wait for the routed ports has begun
         self._news = asyncio.Event()  # set when `run` has to look at the task again
         self._stopping = asyncio.Event()
@@ -135,6 +137,9 @@ class TaskManager:
             is_started = seen is not None and seen.state != "created" and step is not Step.START
             if is_started or self.status.state.has_ended:
                 self._started.set()
+            if step is Step.WAIT and self.status.state.has_ended and not self._is_released:
+                self._is_released = True
+                await self._executor.release(self.task.id)
             if step in _STEPS_TO_START and not self._may_start.is_set():
                 await self._unless(self._news, self._may_start.wait())
                 continue
@@ -225,7 +230,7 @@ class TaskManager:
         """Start the container, unless another one was told to stop while this task had to wait."""
         if not self._fence.obstacle(task):
             with self._fence.starting(task.id):
-                await self._executor.start(task)
+                self._kept_files = await self._executor.start(task)
             self._revive = False
 
     async def _report_running(self, seen: ObservedContainer) -> None:
@@ -344,6 +349,7 @@ class TaskManager:
             # that, it still notices that the machine has rebooted.
             boot_id=before.boot_id if self._revive else self._boot_id,
             image_volumes=(before if seen is None else seen).image_volumes,
+            kept_files=self._kept_files,
         )
         self._report(self.task, self.status)
 

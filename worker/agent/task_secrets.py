@@ -16,6 +16,7 @@ from common.errors import Conflict, Invalid, NotFound
 from common.model.extension_labels import RUN_OF
 from common.model.image import RegistryAuth
 from common.model.node import NodeDescription
+from common.model.project_mounts import ARCHIVES
 from common.model.secret import Config, ConfigSpec, Secret, SecretSpec
 from common.model.task import CONFIGS, SECRETS, FileTarget, Task
 from common.model.task_template import FILES, Context, context, effort, expand, within
@@ -35,6 +36,11 @@ class Wanted(NamedTuple):
 
 def wanted(task: Task) -> list[Wanted]:
     """Return the secrets and configs that `task` gets as files, in a fixed order."""
+    return [file for file in _needed(task) if not file.target.name.startswith(ARCHIVES)]
+
+
+def _needed(task: Task) -> list[Wanted]:
+    """Return all secrets and configs of `task`, with the archives of its project mounts."""
     spec = task.spec.container_spec
     if spec is None:
         return []
@@ -78,7 +84,7 @@ class TaskFiles:
             self._missing.pop(file.id, None)
         self._missing |= assign.missing_secrets
         if self._found or self._missing:
-            used = {file.id for task in tasks for file in wanted(task)}
+            used = {file.id for task in tasks for file in _needed(task)}
             for known in (self._found, self._missing):
                 for id in [id for id in known if id not in used]:
                     del known[id]
@@ -90,30 +96,40 @@ class TaskFiles:
         """Return the credentials for pulling the image of `task`, or None."""
         return self._credentials.get(task.id)
 
-    async def ready(self, task: Task) -> None:
+    async def ready(self, task: Task, *, archives: bool = False) -> None:
         """Wait until the managers have sent all secrets and configs of `task`.
 
+        The `archives` of its project mounts are needed only until its container is created.
         After a start of the daemon, this waits without a limit until a manager can be reached.
         Raises NotFound if the managers cannot get a secret, and Conflict if a file does not arrive
         in time.
         """
-        if not self._lacking(task):
+        files = _needed(task) if archives else wanted(task)
+        if not self._lacking(files):
             return
         await self._told.wait()
         try:
             async with asyncio.timeout(HANGS_S):
-                while lacking := self._lacking(task):
+                while lacking := self._lacking(files):
                     for file in lacking:
                         if file.id in self._missing:
                             raise NotFound(self._missing[file.id])
                     await self._news.wait()
         except TimeoutError as error:
-            if lacking := self._lacking(task):  # a file may have arrived at the last moment
+            if lacking := self._lacking(files):  # a file may have arrived at the last moment
                 path = lacking[0].path
                 raise Conflict(f"no manager sent the file {path} within {HANGS_S:g} s") from error
 
-    def _lacking(self, task: Task) -> list[Wanted]:
-        return [file for file in wanted(task) if file.id not in self._found]
+    def _lacking(self, files: list[Wanted]) -> list[Wanted]:
+        return [file for file in files if file.id not in self._found]
+
+    def archives(self, task: Task) -> dict[str, bytes]:
+        """Return the parts of the task's archives by name. Call `ready` first."""
+        return {
+            file.target.name.removeprefix(ARCHIVES): self._found[file.id].spec.data
+            for file in _needed(task)
+            if file.target.name.startswith(ARCHIVES)
+        }
 
     async def contents(self, task: Task, node: NodeDescription) -> list[bytes]:
         """Return the contents of the task's files in the order of `wanted`.
@@ -153,8 +169,16 @@ def _context(task: Task, node: NodeDescription, specs: _Specs) -> Context:
     texts = {id: one.data.decode(errors="surrogateescape") for id, one in specs.items()}
     calls = {
         "env": dict(line.partition("=")[::2] for line in lines),
-        "secret": {one.file.name: texts[one.secret_id] for one in spec.secrets if one.file},
-        "config": {one.file.name: texts[one.config_id] for one in spec.configs if one.file},
+        "secret": {
+            one.file.name: texts[one.secret_id]
+            for one in spec.secrets
+            if one.file and one.secret_id in texts
+        },
+        "config": {
+            one.file.name: texts[one.config_id]
+            for one in spec.configs
+            if one.file and one.config_id in texts
+        },
     }
     # A one-off command needs the same files as its service.
     name = task.service_annotations.labels.get(RUN_OF, task.service_annotations.name)

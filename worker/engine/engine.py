@@ -14,7 +14,7 @@ import asyncio
 import contextlib
 import functools
 import random
-from collections.abc import AsyncIterator, Coroutine, Sequence
+from collections.abc import AsyncIterator, Collection, Coroutine, Sequence
 from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
@@ -27,7 +27,7 @@ from common.config import DaemonConfig
 from common.errors import Conflict, Invalid, NotFound, ShoalError, Unavailable
 from common.host import architecture
 from common.ids import Ids
-from common.model.container import ContainerCreate, EndpointConfig
+from common.model.container import ContainerCreate, EndpointConfig, HostConfig
 from common.to_process import run_in_process
 from worker.background_tasks import BackgroundTasks
 from worker.engine import inspect, userns_probe
@@ -62,7 +62,7 @@ from worker.engine.restore import Recovery
 from worker.engine.statistics import Statistics
 from worker.engine.streams import Streams
 from worker.network.model import Attachment, HostPort
-from worker.runtime import capabilities, cgroups
+from worker.runtime import capabilities, cgroups, userns
 from worker.runtime.shim_client import ShimClient
 from worker.volumes.disk_errors import disk_errors
 from worker.volumes.driver_registry import DriverRegistry
@@ -384,9 +384,17 @@ class Engine:
             points = self._bundles.files_of(container)
             await run_in_thread_shielded(self._memory.write, container.id, points, contents)
 
-    async def try_start(self, ref: str) -> None:
-        """Raise ShoalError if the start of a task's container would fail. Run nothing in it."""
-        await self._lifecycle.try_start(self.find(ref), self.list(all=True))
+    def host_owner(self, host: HostConfig, uid: int, gid: int) -> tuple[int, int]:
+        """Return the ids of a container's user as the machine sees them. Raises OSError."""
+        mapping = self._users.mapping(host)
+        return userns.host_id(mapping.uids, uid), userns.host_id(mapping.gids, gid)
+
+    async def try_start(self, ref: str, unfilled: Collection[str] = ()) -> None:
+        """Raise ShoalError if the start of a task's container would fail. Run nothing in it.
+
+        The mounts at the paths in `unfilled` get their files only at the start.
+        """
+        await self._lifecycle.try_start(self.find(ref), self.list(all=True), list(unfilled))
 
     async def start(self, ref: str) -> None:
         """Start a container, and return when its process runs. If it runs already, do nothing.

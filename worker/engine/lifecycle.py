@@ -148,7 +148,9 @@ class Lifecycle:
                 if isinstance(error, Unavailable):
                     await self._plan_retry(container)
 
-    async def try_start(self, container: Container, others: list[Container]) -> None:
+    async def try_start(
+        self, container: Container, others: list[Container], unfilled: list[str]
+    ) -> None:
         """Raise ShoalError if a start would fail, even after the tasks among `others` ended."""
         self.check_undamaged(container)
         ports = trial_start.contested_ports(container, others)
@@ -165,7 +167,7 @@ class Lifecycle:
         remapped = bool(self._bundles.userns(container))
         unknown = trial_start.unknown_targets(container, volumes - shared, remapped=remapped)
         async with self._volumes.held(sorted(shared), f"trial of {container.id}"):
-            await trial_start.try_process(self._shim, configuration, unknown)
+            await trial_start.try_process(self._shim, configuration, unknown + unfilled)
 
     def check_undamaged(self, container: Container) -> None:
         """Raise Conflict if the container is corrupt."""

@@ -23,7 +23,7 @@ def copy_up(layers: tuple[Path, ...], path: str, volume: Path) -> bool:
     """
     if any(volume.iterdir()):
         return False
-    root = _image_root(layers)
+    root = image_root(layers)
     try:
         source = sc.openat2(root, path, os.O_RDONLY | os.O_DIRECTORY, _RESOLVE)
     except (FileNotFoundError, NotADirectoryError):
@@ -39,7 +39,8 @@ def copy_up(layers: tuple[Path, ...], path: str, volume: Path) -> bool:
     return True
 
 
-def _image_root(layers: tuple[Path, ...]) -> int:
+def image_root(layers: tuple[Path, ...]) -> int:
+    """Open the files of an image for reading."""
     if len(layers) == 1:  # an overlay without an upper layer needs at least two layers
         return os.open(layers[0], os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     return overlay(tuple(map(str, layers)), attributes=sc.MOUNT_ATTR_RDONLY)

@@ -26,6 +26,7 @@ from common.protocol.local_volumes import (
     BACKUPS,
     DISCARD,
     FETCH,
+    FIND_PATHS,
     LIST,
     MARK,
     OFFER,
@@ -43,7 +44,7 @@ from common.protocol.local_volumes import (
     is_reportable,
 )
 from common.waiting import at_most
-from worker.volumes import incoming, mount, options
+from worker.volumes import host_paths, incoming, mount, options
 from worker.volumes.api_view import ANONYMOUS, LOCAL, Volume
 from worker.volumes.damaged_record import warning
 from worker.volumes.directories import incoming_ids
@@ -151,6 +152,9 @@ class VolumeRequestHandler:
         match request.action:
             case action if action == LIST:
                 return await self._list(request)
+            case action if action == FIND_PATHS:
+                found = await run_in_own_thread(partial(host_paths.find, request.paths))
+                return VolumeReply(request_id=request.request_id, is_done=True, paths=found)
             case action if action == OFFER:
                 await self._offers.offer(request.move_id, self._find(request.name), request.peer)
             case action if action == FETCH:

@@ -70,7 +70,7 @@ _ADMIN = """
     POST /shoal/acme/enable, POST /shoal/acme/disable, GET /images/search,
     POST /images/{name:.+}/push, POST /containers/prune, POST /images/prune, POST /volumes/prune,
     POST /networks/prune, POST /build/prune, GET /system/df,
-    POST /shoal/swarm/recover, POST /shoal/nodes/recover,
+    POST /shoal/swarm/recover, POST /shoal/nodes/recover, POST /shoal/nodes/paths,
     POST /shoal/network/audit, GET /images/{name:.+}/attestations, DELETE /containers/{id}/{link},
     * /containers/{id}/checkpoints{rest:(/.*)?}, GET /plugins/privileges, POST /plugins/{rest:.+},
     GET /plugins, GET /plugins/{name:.+}/json, DELETE /plugins/{name:.+}

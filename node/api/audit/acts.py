@@ -16,6 +16,7 @@ NOT_RECORDED: dict[Key, str] = {
     ("POST", "/exec/{id}/start"): "the creation of the exec is recorded, with its command",
     ("POST", "/shoal/exec/{id}/start"): "the creation of the exec is recorded, with its command",
     ("POST", "/session"): "only offers the client's files to a build",
+    ("POST", "/shoal/nodes/paths"): "only looks",
     ("POST", "/shoal/network/probe"): "only measures",
     ("POST", "/shoal/network/audit"): "only compares",
 }

@@ -1,6 +1,6 @@
 """Warns of the files that a stack would lose, also before any task has shown its image.
 
-The rule is in `manager/specs/unnamed_volumes.py`.
+The rules are in `manager/specs/unnamed_volumes.py` and `kept_files.py`.
 """
 
 import asyncio
@@ -42,6 +42,7 @@ async def before_start(daemon: Backend, stack: StackSpec) -> list[str]:
 
 async def after_start(daemon: Backend, names: Iterable[str]) -> list[str]:
     """Return the warnings for the services with these names."""
+    from manager.specs import kept_files
     from manager.specs import unnamed_volumes as rule
 
     view, found = leading_manager(daemon).store.view(), []
@@ -49,6 +50,7 @@ async def after_start(daemon: Backend, names: Iterable[str]) -> list[str]:
         await asyncio.sleep(0)
         for service in view.find(Service, name=name):
             found += rule.warnings(view, service)
+            found += kept_files.warnings(view, service)
     return found
 
 

@@ -7,6 +7,7 @@ from aiohttp import web
 
 from common.errors import Invalid
 from common.model.base import Annotations, to_builtins
+from common.model.host_paths import PathQuery
 from common.model.node import Availability, Node, NodeSpec, NodeState, Role
 from common.releases import engine_version
 from node.api.cluster.listing import filtered
@@ -58,6 +59,7 @@ class NodeRoutes:
             Route("POST", "/nodes/{id}/update", self.update, on_leader=True),
             Route("POST", "/nodes/{id}/rebalance", self.rebalance, on_leader=True),
             Route("GET", "/shoal/nodes/{id}/volumes", self.volumes, on_leader=True),
+            Route("POST", "/shoal/nodes/paths", self.paths, on_leader=True),
             Route("POST", "/shoal/network/probe", self.probe, on_leader=True),
         ]
 
@@ -95,6 +97,14 @@ class NodeRoutes:
         node = manager.api.nodes.get(request.match_info["id"])
         found = await volumes_on(manager.store.view(), manager.dispatcher.local_volumes, node)
         return json_response(found)
+
+    async def paths(self, request: web.Request) -> web.StreamResponse:
+        """List for each node which of `Paths` it has."""
+        from manager.local_volumes.host_paths import ask_nodes
+
+        asked, manager = await params.read(request, PathQuery), leading_manager(self._daemon)
+        nodes = manager.store.view().find(Node)
+        return json_response(await ask_nodes(manager.dispatcher.local_volumes, nodes, asked.paths))
 
     async def probe(self, request: web.Request) -> web.StreamResponse:
         """Send full-size packets over the overlay, between each of `Nodes` and all ready nodes.

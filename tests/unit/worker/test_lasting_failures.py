@@ -97,7 +97,9 @@ async def test_a_task_that_cannot_be_stopped_is_a_warning_while_it_runs() -> Non
     found = Mock(task=task.id, live=True, pid=0)
     stop = AsyncMock(side_effect=Unavailable("broken"))
     engine = Mock(list=lambda all: [found], find=lambda _: found, stop=stop)
-    executor = EngineExecutor(engine, None, None, None, None, peers=None, proxy=None, sockets=None)
+    executor = EngineExecutor(
+        engine, None, None, None, None, peers=None, proxy=None, sockets=None, project_directory=None
+    )
     for count in (0, 1):
         with pytest.raises(Unavailable):
             await executor.stop(task)

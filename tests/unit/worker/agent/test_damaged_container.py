@@ -32,7 +32,9 @@ def container(**state):
 
 def observe_task(found):
     engine = SimpleNamespace(list=lambda all: [found], find=lambda _: found)
-    executor = EngineExecutor(engine, None, None, None, None, peers=None, proxy=None, sockets=None)
+    executor = EngineExecutor(
+        engine, None, None, None, None, peers=None, proxy=None, sockets=None, project_directory=None
+    )
     assert executor.tasks() == [TASK]
     return executor.observe(TASK)
 

@@ -106,7 +106,15 @@ class Node:
             ),
         )
         executor = EngineExecutor(
-            engine, None, None, None, None, peers=None, proxy=None, sockets=None
+            engine,
+            None,
+            None,
+            None,
+            None,
+            peers=None,
+            proxy=None,
+            sockets=None,
+            project_directory=None,
         )
         executor._must_find = str  # the containers have the ids of their tasks
         senders = {}

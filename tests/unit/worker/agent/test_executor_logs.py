@@ -51,7 +51,15 @@ async def test_all_log_options_reach_the_engine() -> None:
     """If the container was deleted in the meantime, the error says so."""
     engine = Engine()
     executor = EngineExecutor(
-        engine, None, NodeDescription, TaskFiles(), None, peers=None, proxy=None, sockets=None
+        engine,
+        None,
+        NodeDescription,
+        TaskFiles(),
+        None,
+        peers=None,
+        proxy=None,
+        sockets=None,
+        project_directory=None,
     )  # type: ignore[arg-type]
     log_options: dict[str, Any] = {
         "follow": True,

@@ -45,9 +45,9 @@ def test_only_expected_statuses_wait(desired, state, waits) -> None:
 class SlowEngine(FakeEngine):
     """Each task needs as many milliseconds for its start as its id says."""
 
-    async def start(self, task) -> None:
+    async def start(self, task) -> tuple[str, ...]:
         await asyncio.sleep(int(task.id) / 1000)
-        await super().start(task)
+        return await super().start(task)
 
 
 @pytest.mark.parametrize(
