@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from cli.project_paths.uses import Use, binds_of, is_named_like_file, parents_of
 from common.compose.containers import Spec
+from common.compose.translations import container_of
 from common.errors import Invalid
 from common.model.host_paths import NodePaths
 
@@ -56,6 +57,12 @@ class Deployed(NamedTuple):
     def is_nowhere(self, source: str) -> bool:
         is_known = bool(self.nodes) and source in self.asked
         return is_known and not any(n.unknown or source in n.found for n in self.nodes)
+
+    def mount_at(self, service: Spec, target: str) -> Spec:
+        """Return what the deployed version of `service` mounts at `target`, or {}."""
+        same = (one for one in self.services if one["Name"] == service["Name"])
+        mounts = (mount for one in same for mount in container_of(one).get("Mounts") or ())
+        return next((mount for mount in mounts if mount.get("Target") == target), {})
 
     def has_volume(self, name: str) -> bool:
         return name in self.homes
@@ -129,7 +136,7 @@ class Decider:
         deployed: Deployed,
         named: Collection[str],
     ) -> None:
-        """`named`: the volumes that the compose file mounts by name."""
+        """`named`: the volumes that the compose file defines."""
         self._stack = stack
         self._uses = uses
         self._deployed = deployed
@@ -216,6 +223,17 @@ class Decider:
                 decision, source=name, subpath=posixpath.basename(path) if is_file else ""
             )
         return replace(decision, kind="copy")
+
+    def check_no_data_is_left(self, path: str) -> None:
+        """Raise Invalid if a new path replaces a bind mount, as `${DATA:-./data}` can."""
+        for use in self._uses[path] if path not in self._deployed.decisions else ():
+            old = self._deployed.mount_at(use.service, use.mount["Target"])
+            is_data = old.get("Type") == "bind" and not old.get("ReadOnly")
+            if is_data and not self._deployed.is_nowhere(old["Source"]):
+                raise Invalid(
+                    f"{use.service['Name']} has {old['Source']} there; to keep that data, add: "
+                    f"{flag(path, old['Source'])} (with =copy, it gets a volume instead)"
+                )
 
     def _check_volume(self, before: Decision, is_file: bool) -> None:
         if before.is_file != is_file:

@@ -5,7 +5,7 @@ import posixpath
 from collections.abc import Iterator, Mapping, Sequence
 
 from cli.project_paths.decisions import Decision, Deployed, unique_name
-from cli.project_paths.uses import Use, binds_of, is_named_like_file, parents_of
+from cli.project_paths.uses import Use, is_named_like_file, parents_of
 from common.compose.containers import Spec, compact
 from common.compose.translations import container_of
 from common.model import project_mounts
@@ -111,11 +111,11 @@ def may_be_created(mount: Spec) -> bool:
 def create_on_first_start(service: Spec, mount: Spec, deployed: Deployed, *, is_new: bool) -> None:
     """Let the node create the source of a bind mount, if it `is_new` and no node has it."""
     entry = ProjectMount(kind="host", target=str(mount["Target"]))
+    if deployed.mount_at(service, entry.target).get("Source") not in (None, mount["Source"]):
+        return  # its data is elsewhere, as with ${PWD}/data in another checkout
     # Once it exists, the entry has no effect; but its removal would replace the tasks.
     had_entry = any(
-        entry in _entries(old) and any(one["Source"] == mount["Source"] for one in binds_of(old))
-        for old in deployed.services
-        if old["Name"] == service["Name"]
+        entry in _entries(old) for old in deployed.services if old["Name"] == service["Name"]
     )
     if had_entry or (is_new and deployed.is_nowhere(mount["Source"])):
         _add_entry(service, entry)

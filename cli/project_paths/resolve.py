@@ -90,7 +90,9 @@ class _Paths:
         self._sources = {path: Path(each[0].mount["Source"]) for path, each in uses.items()}
         self._checkout = Checkout(project.root, set(database_directories(stack)))
         every = (one for each in stack["Services"] for one in container_of(each).get("Mounts", ()))
-        self._decider = Decider(stack, uses, deployed, {one.get("Source") for one in every})
+        named = {one.get("Source") for one in every}
+        named |= {f"{stack['Name']}_{key}" for key in project.tree.get("volumes") or ()}
+        self._decider = Decider(stack, uses, deployed, named)
         self._decisions = self._decider.decisions
         self._local: dict[str, Local] = {}
         self._files: dict[str, Files] = {}
@@ -151,6 +153,8 @@ class _Paths:
         self._project.problems.add(self._uses[path][0].keys, f'cannot mount "{path}": {why}')
 
     def _decide(self, path: str) -> Decision:
+        if not path.isprintable():
+            raise Invalid("it has a control character; remove that")
         choice, is_old = self._choices.get(path, ""), self._deployed.is_old
         bind = self._decider.as_bind(path, choice, is_forced=is_old)
         if bind is not None and bind.source.startswith("/"):
@@ -168,6 +172,8 @@ class _Paths:
             self._checkout.kind_of(self._sources[path]) if self._project.is_on_disk else "unknown"
         )
         decision = self._decider.as_own(path, choice, local)
+        if decision.kind == "volume" and not choice:
+            self._decider.check_no_data_is_left(path)
         self._local[path] = local
         return decision
 
@@ -247,16 +253,22 @@ class _Paths:
                 text += "; what a task writes to it is not kept"
         else:
             text = f"read-only directory, with {contents}"
-        if (files.databases or files.leftovers) and not decision.choice:
+        if (files.databases or files.leftovers) and decision.choice:
+            text, is_news = f"{text}; not sent: {_names(files)}", True
+        elif files.databases or files.leftovers:
             warning = f"{path}: {_unsent(path, files)}"
             if files.leftovers:
                 warning += f"; to send all but databases, add: {flag(path, 'copy')}"
         return Outcome(path, decision, text, is_news, warning)
 
 
-def _unsent(path: str, files: Files) -> str:
+def _names(files: Files) -> str:
     names = files.databases + files.leftovers
-    shown = ", ".join(names[:_NAMES_SHOWN]) + ", …" * (len(names) > _NAMES_SHOWN)
+    return ", ".join(names[:_NAMES_SHOWN]) + ", …" * (len(names) > _NAMES_SHOWN)
+
+
+def _unsent(path: str, files: Files) -> str:
+    shown = _names(files)
     if files.databases:
         return f"this computer's database is not sent ({shown})"
     if path.startswith("~"):

@@ -309,6 +309,27 @@ def test_an_absolute_directory_is_created_only_if_no_node_has_it(cluster, ann):
         assert [one.target for one in project_mounts.of(cluster.container)] == ["/n"]
 
 
+def test_another_source_does_not_start_a_service_empty(cluster, ann):
+    cluster.deploy(ann, "/srv/pg:/d")
+    cluster.on_m1 = {"/srv/pg"}
+    with pytest.raises(Invalid, match=r"--path \./data=/srv/pg"):
+        cluster.deploy(ann, "./data:/d")
+    cluster.deploy(ann, "/srv/other:/d")
+    assert not project_mounts.of(cluster.container)
+
+
+def test_the_label_of_release_0_5_0_is_read(cluster, ann):
+    stored = {
+        "./a": {"kind": "volume", "source": "v", "subpath": "a", "is_file": True, "parts": 1},
+        "./b": {"kind": "bind", "source": "/srv/b", "node": "m2"},
+        "./c": {"kind": "copy", "choice": "copy"},
+    }
+    cluster.spec["Labels"] = {"shoal.paths": json.dumps(stored)}
+    write(ann, {"a": "a"})
+    cluster.deploy(ann, "./a:/a", "./b:/b", "./c:/c:ro")
+    assert json.loads(cluster.spec["Labels"]["shoal.paths"]) == stored
+
+
 def test_an_edit_in_the_console_keeps_all_paths(cluster, ann):
     write(ann, {"conf": "c", "data/x/seed": "s", "../up/f": "u"})
     volumes = ("./conf:/c", "./data:/d", "./data/x:/x", "../up:/u:ro", "~/h:/h", "./b:/b")
