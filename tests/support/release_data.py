@@ -138,6 +138,11 @@ def _knows_plugin(machine: Machine) -> bool:
     return bool(node["Description"].get("CSIInfo"))
 
 
+def hello_image(directory: Path) -> Path:
+    files = layer({"hello": File(PROGRAM, 0o755)})
+    return archive(directory / "hello.tar", "hello:1", [files], {"Entrypoint": ["/hello"]})
+
+
 def fill(machine: Machine, directory: Path) -> None:
     """Create an object of every kind on the machine."""
     (directory / "build").mkdir()
@@ -145,9 +150,7 @@ def fill(machine: Machine, directory: Path) -> None:
     texts |= {"stack.yml": STACK, "build/Dockerfile": DOCKERFILE}
     for name, text in texts.items():
         (directory / name).write_text(text)
-    files = layer({"hello": File(PROGRAM, 0o755)})
-    image = archive(directory / "hello.tar", "hello:1", [files], {"Entrypoint": ["/hello"]})
-    machine.api.load(image)
+    machine.api.load(hello_image(directory))
     for command in COMMANDS.replace("\\\n", "").replace("FOLDER", str(directory)).splitlines():
         shoal(machine, command)
     sent = machine.state_dir / "containers"

@@ -10,10 +10,12 @@ from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from unittest.mock import AsyncMock
 
+import msgspec
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
+from cli.backups.kit_file import read_kit
 from common.clock import SystemClock
 from common.config import DaemonConfig
 from common.crypto import tls
@@ -22,20 +24,26 @@ from common.crypto.tls import Credentials, Identity
 from common.disk import stored
 from common.errors import Locked
 from common.model.access import Access, AccessRole, AccessRoot
+from common.model.alert import Alert
 from common.model.audit import AuditPage
+from common.model.backups import BackupPlan, BackupStatus
 from common.model.certificates import AcmeAccount, Certificate
 from common.model.cluster import Cluster
+from common.model.deployment import Deployment
 from common.model.network import Network
 from common.model.node import Node
 from common.model.secret import Config, Secret
 from common.model.service import Service
 from common.model.stack import Stack
 from common.model.task import Task, TaskState
-from common.model.volume import ClusterVolume, CopyState, VolumeHome
-from common.protocol.endpoint_table import NetworkChange, OverlayNetwork
+from common.model.volume import ClusterVolume, CopyState, VolumeHome, VolumeRecord
+from common.protocol.dispatcher import WarningsChanged
+from common.protocol.endpoint_table import NetworkChange, OverlayNetwork, Peer
+from common.protocol.local_volumes import LocalVolume
 from manager.audit.pages import records_of
 from manager.backup.restore import make_log, read_backup
 from manager.ca import certificates, join_tokens
+from manager.deployments import contents
 from manager.force_new_cluster import stored_state
 from manager.raft.keyring import KeyGuard, Keyring, guard_of
 from manager.raft.message import Member
@@ -152,9 +160,10 @@ async def test_a_stack_with_its_home_certificate_access_and_audit_log_can_be_rea
     state: Path,
 ) -> None:
     view = await stored_objects(state)
-    [stack], [home], [node] = view.find(Stack), view.find(VolumeHome), view.find(Node)
+    [stack], [node] = view.find(Stack), view.find(Node)
     assert (stack.spec.name, "shop.test:8000" in stack.source) == ("shop", True)
-    assert (home.volume, home.service, home.node_id) == ("shop_rows", "shop_api", node.id)
+    homes = [(home.volume, home.service, home.node_id) for home in view.find(VolumeHome)]
+    assert homes == ([] if view.find(VolumeRecord) else [("shop_rows", "shop_api", node.id)])
     record = volume_record(view, "shop_rows")
     [copy] = record.having(CopyState.USED)
     assert (record.home, copy.users, copy.is_missing) == (node.id, ("shop_api",), False)
@@ -171,6 +180,30 @@ async def test_a_stack_with_its_home_certificate_access_and_audit_log_can_be_rea
     assert x509.load_pem_x509_certificate(root.certificate).subject
     records = [one for page in view.find(AuditPage) for one in records_of(page)]
     assert ("create", "service", "shop_api") in {(it.action, it.kind, it.name) for it in records}
+
+
+@pytest.mark.parametrize("release", RELEASES[3:], ids=lambda path: path.name)
+async def test_deployments_alerts_and_backup_settings_can_be_read(release, state):
+    view = await stored_objects(state)
+    [deployment], [alert], [plan] = (view.find(kind) for kind in (Deployment, Alert, BackupPlan))
+    assert [spec.name for spec in contents.for_rollback(view, deployment).services] == ["shop_api"]
+    assert (alert.name, alert.url) == ("chat", "http://127.0.0.1:9/hook")
+    assert plan.kit == read_kit(release / "recovery.kit")
+    assert view.get(BackupStatus, "shop_rows").size == len("an order")
+    [task] = view.find(Task, service_id=deployment.steps[0].service_id)
+    assert any(attachment.internal for attachment in task.networks_attachments)
+
+
+@pytest.mark.parametrize("release", RELEASES[3:], ids=lambda path: path.name)
+def test_messages_can_be_read(release):
+    sent = msgspec.json.decode((release / "messages.json").read_bytes())
+
+    def decode(name, kind):
+        return msgspec.msgpack.decode(bytes.fromhex(sent[name]), type=kind)
+
+    assert decode("Peer", Peer).ipv4 == ("203.0.113.1",)
+    assert decode("WarningsChanged", WarningsChanged).warnings == ("a warning",)
+    assert decode("LocalVolume", LocalVolume).swap_obstacle == "an obstacle"
 
 
 async def test_certificates_and_join_tokens_can_be_read(state: Path) -> None:
@@ -236,7 +269,8 @@ async def test_images_and_the_build_cache_can_be_read(state: Path, has_route: bo
     await images.open()
     try:
         proxy = {("node.invalid/haproxy:1",)} if has_route else set()
-        assert {image.repo_tags for image in images.list()} == {("hello:1",), ("built:1",), *proxy}
+        tags = {image.repo_tags for image in images.list()} - {("node.invalid/restic:1",)}
+        assert tags == {("hello:1",), ("built:1",), *proxy}
         assert "COLOR=blue" in images.get("built:1").config.env
         top, bottom = images.lower_dirs("built:1")
         assert (top / "www/page").read_text() == "a page"

@@ -1,0 +1,48 @@
+"""Recovers a cluster from the kit and the repository that an earlier release wrote."""
+
+import subprocess
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from cli.backups.kit_file import kit_text, read_kit
+from lab.api import wait_until
+from tests.support import release_data
+from tests.support.ssh_lab import Laptop, rent
+
+pytestmark = [pytest.mark.root, pytest.mark.timeout(300)]
+
+KITS = sorted((Path(__file__).parents[1] / "data").glob("release-*/recovery.kit"))
+
+
+@pytest.mark.parametrize("path", KITS, ids=lambda path: path.parent.name)
+def test_the_stack_comes_back_with_its_data(cluster, tmp_path, path):
+    cluster.down()
+    cluster.prepare(1, 1)
+    [machine], laptop = cluster.machines, Laptop(cluster)
+    rent(machine, laptop)
+    (machine.directory / "bin/shoal").symlink_to("installed")
+    machine.start_daemon()
+    machine.api.load(release_data.hello_image(tmp_path))
+    subprocess.run(
+        ["tar", "-xf", path.with_name("restic.tar.xz"), "-C", cluster.directory], check=True
+    )
+    kit = read_kit(path)
+    moved = replace(kit.repository, address=str(cluster.directory / "repository"))
+    (laptop.home / "kit").write_bytes(kit_text(replace(kit, repository=moved)))
+
+    restore = "node", "add", "--new-cluster", "--restore=kit", f"root@{machine.ip}"
+    with laptop.start(*restore) as command:
+        try:
+            # Its cluster volume was on a storage system that no backup contains.
+            wait_until(lambda: machine.api.delete("/services/disk") or True, "disk is removed", 120)
+            said = command.communicate(timeout=120)[0]
+        finally:
+            command.kill()
+    assert command.returncode == 0, said
+
+    volume = Path(machine.api.get("/volumes/shop_rows")["Mountpoint"])
+    assert (volume / "orders").read_text() == "an order"
+    assert "1/1" in laptop.shoal("-H", machine.host, "stack", "services", "shop")
+    assert "chat" in laptop.shoal("-H", machine.host, "alert", "ls")
