@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from common.docker.driver_opts import ENDPOINT_SYSCTLS
 from common.model import project_mounts
 from common.model.extension_labels import PREFIX, STACK
-from common.model.mounts import Mount
+from common.model.mounts import TIME_ZONE_FILES, Mount
 from common.model.network import ENCRYPTED, IPAM, OVERLAY, NetworkSpec
 from common.model.secret import ConfigSpec, SecretSpec
 from common.model.service import ServiceSpec
@@ -42,7 +42,6 @@ _ULIMITS = (
     "as", "core", "cpu", "data", "fsize", "locks", "memlock", "msgqueue", "nofile", "nproc", "rss",
     "rttime", "sigpending", "stack",
 )  # fmt: skip
-_TIME_ZONE = ("/etc/localtime", "/etc/timezone")  # files of the node that a task may read
 
 
 def beyond_service(spec: ServiceSpec) -> Iterator[str]:
@@ -100,7 +99,7 @@ def _is_default_profile(value: object) -> bool:
 
 
 def _beyond_mount(mount: Mount) -> Iterator[str]:
-    if mount.type == "bind" and mount.source in _TIME_ZONE:
+    if mount.type == "bind" and mount.source in TIME_ZONE_FILES:
         if not mount.read_only:
             yield f"a bind mount of {mount.source} that is not read-only"
     elif mount.type not in ("volume", "tmpfs", "cluster"):

@@ -60,7 +60,10 @@ def resolved(view: View, spec: ServiceSpec, service_id: str = "") -> ServiceSpec
         present = view.find(kind, name=found.spec.name if found is not None else name)
         if not present or not sight.finds(present[0], kept):
             what = kind.__name__.lower()
-            raise Invalid(f"{what} {name or id} not found; create it{sight.how_to_open()}")
+            how = f"shoal {what} create {name or 'NAME'} FILE"
+            raise Invalid(
+                f"{what} {name or id} not found; create it with: {how}{sight.how_to_open()}"
+            )
         return present[0].id
 
     return _referring(

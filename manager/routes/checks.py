@@ -257,10 +257,16 @@ def _check_ports(view: View, services: Iterable[Service], *, has_routes: bool) -
             continue
         for port in defaults.endpoint_ports(service.spec):
             if port.protocol == "tcp" and port.published_port in routes.PORTS:
+                route = f"{extension_labels.ROUTE}: HOST:{port.target_port}"
+                remedy = "remove it from ports:"
+                if not routes_of(service):
+                    label = f'write "{route}" under deploy: labels:'
+                    remedy += f" and {label}" if port.published_port == 80 else ""
+                    remedy += ", or publish another port"
                 raise Conflict(
                     f"{sight.named(service)} publishes port {port.published_port}, but routes "
-                    "need ports 80 and 443 of every node; publish another port, or "
-                    + ("use no routes" if has_routes else _FREE_PORTS)
+                    f"need ports 80 and 443 of every node; {remedy}"
+                    + ("" if has_routes else f", or {_FREE_PORTS}")
                 )
 
 

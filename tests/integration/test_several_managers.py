@@ -20,7 +20,7 @@ services:
   slow:
     image: busybox:latest
     command: [sleep, "999"]
-    deploy: {placement: {constraints: [node.hostname==nowhere]}}
+    deploy: {labels: {shoal.near: nothing}}
 """
 
 

@@ -34,6 +34,7 @@ from worker.agent.api_sockets import TARGET, ApiSockets
 from worker.agent.drain import drain
 from worker.agent.exec_clients import RunClients
 from worker.agent.exec_runner import NotStarted, Process
+from worker.agent.node_paths import adapt_mounts
 from worker.agent.project_mounts import ProjectMounts
 from worker.agent.task_images import TaskImages
 from worker.agent.task_secrets import TaskFiles, wanted
@@ -270,7 +271,7 @@ class EngineExecutor:
     async def create(self, task: Task) -> None:
         given = task, self._describe(), self._volumes.places(task)
         plan = await calculate(effort(task.spec), lambda: container_config.plan(*given))
-        body = self._runs.configured(task, plan.body)
+        body = self._runs.configured(task, adapt_mounts(plan.body, self._sockets))
         if routes.is_proxy(task):
             await run_in_thread_shielded(self._proxy.control.prepare)
             body = proxy_container.confined(body, self._proxy.control.directory)

@@ -5,12 +5,12 @@ Docker's API has no stacks: Docker's clients mark the objects of a stack with a 
 
 import asyncio
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from aiohttp import web
 from msgspec.structs import replace
 
-from common.errors import Forbidden, Invalid, NotFound
+from common.errors import Conflict, Forbidden, Invalid, NotFound, NotSupported
 from common.model.base import to_builtins
 from common.model.caller import restricted_caller
 from common.model.deployment import RUNNING, DeploymentRequest, RollbackRequest
@@ -70,7 +70,9 @@ class StackRoutes:
                 warnings += api.services.warnings(id)
             warnings = await self._with_losses(warnings, prepared)
             return json_response({"Parts": done, "Warnings": warnings or None})
-        return await self._plan(lambda tx: api.stacks.write(tx, prepared, prune=prune), prepared)
+        return json_response(
+            await self._plan(lambda tx: api.stacks.write(tx, prepared, prune=prune), prepared)
+        )
 
     async def _with_losses(self, warnings: Sequence[str], spec: StackSpec) -> list[str]:
         more = await image_volumes.before_start(self._daemon, spec)
@@ -78,13 +80,13 @@ class StackRoutes:
 
     async def _plan(
         self, change: Callable[["Tx"], Sequence[StackPart]], spec: StackSpec | None = None
-    ) -> web.StreamResponse:
+    ) -> dict[str, Any]:
         parts: list[StackPart] = []
         planner = leading_manager(self._daemon).api.planner
         plan = await planner.plan(lambda tx: parts.extend(change(tx)))
         warnings = await self._with_losses(plan.warnings, spec) if spec else plan.warnings
         shown = to_builtins(replace(plan, warnings=()))
-        return json_response({"Parts": parts, "Plan": shown, "Warnings": warnings})
+        return {"Parts": parts, "Plan": shown, "Warnings": warnings}
 
     async def history(self, request: web.Request) -> web.StreamResponse:
         """List the deployments of a stack, newest first."""
@@ -107,14 +109,43 @@ class StackRoutes:
     async def start(self, request: web.Request) -> web.StreamResponse:
         """Start a deployment, which the leader takes to its end. With `dryRun`, only plan it."""
         asked = await params.read(request, DeploymentRequest)
+        if params.strict_flag(request, "dryRun"):
+            return json_response(await self._dry_run(request, asked))
+        if params.strict_flag(request, "checkOnly"):
+            raise Invalid("checkOnly can only be used with dryRun")
         await _check(self._daemon, request, asked.stack)
         api = leading_manager(self._daemon).api
         spec = await api.stacks.calculated(asked.stack, api.deployments.prepared)
-        if not params.strict_flag(request, "dryRun"):
-            started = await api.deployments.deploy(asked)
-            warnings = await self._with_losses(started.warnings, spec)
-            return json_response(replace(started, warnings=tuple(warnings)))
-        return await self._plan(lambda tx: api.deployments.plan(tx, spec, prune=asked.prune), spec)
+        started = await api.deployments.deploy(asked)
+        warnings = await self._with_losses(started.warnings, spec)
+        return json_response(replace(started, warnings=tuple(warnings)))
+
+    async def _dry_run(self, request: web.Request, asked: DeploymentRequest) -> dict[str, Any]:
+        """Return the plan and the known problems of a deployment; with `checkOnly`, no plan."""
+        from node.api.cluster import stack_preflight
+
+        _check_name(request, asked.stack)
+        if params.strict_flag(request, "checkOnly"):
+            found = await stack_preflight.check(self._daemon, asked)
+            return {
+                "Problems": found.errors,
+                "IsRefused": bool(found.refusals),
+                "Risks": found.risks,
+            }
+        api = leading_manager(self._daemon).api
+        try:
+            await _check(self._daemon, request, asked.stack)
+            spec = await api.stacks.calculated(asked.stack, api.deployments.prepared)
+            plan = await self._plan(
+                lambda tx: api.deployments.plan(tx, spec, prune=asked.prune), spec
+            )
+        except (Invalid, NotFound, NotSupported, Conflict, Forbidden) as error:
+            found = await stack_preflight.check(self._daemon, asked)
+            if any(text.startswith(str(error)) for text in found.errors):
+                error.args = ("\n".join(found.errors),)
+            raise
+        found = await stack_preflight.examine(self._daemon, spec)
+        return plan | {"Warnings": [*plan["Warnings"], *found.risks], "Problems": found.errors}
 
     async def roll_back(self, request: web.Request) -> web.StreamResponse:
         """Start a deployment with the specs of an earlier one. With `dryRun`, only plan it."""
@@ -122,14 +153,16 @@ class StackRoutes:
         deployments = leading_manager(self._daemon).api.deployments
         if not params.strict_flag(request, "dryRun"):
             return json_response(await deployments.roll_back(name, asked))
-        return await self._plan(lambda tx: deployments.rollback_plan(tx, name, asked.to))
+        return json_response(
+            await self._plan(lambda tx: deployments.rollback_plan(tx, name, asked.to))
+        )
 
     async def remove(self, request: web.Request) -> web.StreamResponse:
         removed = await leading_manager(self._daemon).api.stacks.remove(request.match_info["name"])
         return json_response({"Parts": removed})
 
 
-async def _check(daemon: Backend, request: web.Request, spec: StackSpec) -> None:
+def _check_name(request: web.Request, spec: StackSpec) -> None:
     name = request.match_info["name"]
     if (caller := restricted_caller()) and not caller.has_stack(name):
         raise Forbidden(f"{caller.limit}, not {name[:80]}")
@@ -137,5 +170,9 @@ async def _check(daemon: Backend, request: web.Request, spec: StackSpec) -> None
         raise Invalid(
             f"Name = {spec.name!r} in the body does not match the stack {name} in the path"
         )
+
+
+async def _check(daemon: Backend, request: web.Request, spec: StackSpec) -> None:
+    _check_name(request, spec)
     find = leading_manager(daemon).api.services.get
     await node_checks.check_services(spec.services, daemon.config, find)

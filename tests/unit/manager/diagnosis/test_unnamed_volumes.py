@@ -69,8 +69,8 @@ def compose(text):
         ("volumes: ['/srv:/var/lib/db']", DATA, "which the mount at /var/lib/db does not hold"),
         (f"volumes: ['v:{DATA}/inner']", DATA, "its image declares a VOLUME there;"),
         ("volumes: ['v:/var/lib/db/dat']", DATA, "its image declares a VOLUME there;"),
-        (f"volumes: [{DATA}]", DATA, "has no name"),
-        ("{image: 'web:latest', volumes: ['/a$$b c']}", "/a$b c", "has no name"),
+        (f"{{volumes: [{DATA}], scale: 2}}", DATA, "has no name"),
+        ("{image: 'web:latest', volumes: ['/a$$b c'], scale: 2}", "/a$b c", "has no name"),
     ],
 )
 @pytest.mark.parametrize("remedy", ["keep", "scratch"])
@@ -103,6 +103,7 @@ async def test_plan_deployment_and_why_name_a_line_that_ends_the_warning(
     [
         f"volumes: ['/srv:{DATA}']",
         f"tmpfs: ['{DATA}:uid=7']",
+        f"volumes: [{DATA}]",
         "tmpfs: /var/lib",
         "deploy: {mode: global}",
         "deploy: {mode: replicated-job}",

@@ -1,0 +1,232 @@
+"""Finds what the nodes lack for a stack that is not deployed yet, and its risks. Does no I/O.
+
+Nodes that are down or drained count too: they may be back before a task needs them.
+"""
+
+import dataclasses
+import json
+from collections.abc import Iterator, Sequence
+
+from msgspec.structs import replace
+
+from common.docker.docker_values import means_all
+from common.model import databases, project_mounts
+from common.model.caller import restricted_caller
+from common.model.extension_labels import API, STACK
+from common.model.host_paths import NodePaths
+from common.model.mounts import TIME_ZONE_FILES
+from common.model.node import Node
+from common.model.service import Service, ServiceSpec
+from common.model.stack import StackSpec
+from common.model.task import ContainerSpec, Task, TaskState, TaskStatus
+from common.protocol.api_socket import DOCKER_SOCKETS, NODE_SOCKET
+from manager.deployments.order import is_one_time
+from manager.scheduler.filters import Need, filters
+from manager.scheduler.nodeset import NodeSet, is_ready
+from manager.scheduler.task_demand import demand
+from manager.specs import defaults, extensions, local_volumes, sight
+from manager.specs.stacks import of_stack
+from manager.store.view import View
+from manager.volume_rules import records
+from manager.volume_rules.nodes import name_of
+
+# For images with unknown names: MySQL, PostgreSQL, Redis, Elasticsearch, Memcached, MongoDB
+_DATABASE_PORTS = (3306, 5432, 6379, 9200, 11211, 27017)
+_REMEDIES = {
+    Need.CONSTRAINTS: (
+        "correct deploy: placement: constraints:, or label a node: shoal node update --label-add "
+        "NAME=VALUE NODE"
+    ),
+    Need.PLUGINS: "install the plugin on a node, or remove the driver: of its volume or logging",
+    Need.PLATFORM: "correct platform:, or use an image for the platform of the nodes",
+    Need.RESOURCES: "lower deploy: resources: reservations:, or add a node that has enough",
+    Need.RIGHTS: (
+        "on a node, write service_rights = {rights} in shoald.toml, and run: systemctl reload "
+        "shoald"
+    ),
+}
+
+
+@dataclasses.dataclass
+class Findings:
+    """`problems` make the deployment fail unless the nodes change, and `refusals` in any case."""
+
+    refusals: list[str] = dataclasses.field(default_factory=list)
+    problems: list[str] = dataclasses.field(default_factory=list)
+    risks: list[str] = dataclasses.field(default_factory=list)
+
+    @property
+    def errors(self) -> list[str]:
+        return [*self.refusals, *self.problems]
+
+
+def examine(view: View, stack: StackSpec, paths: Sequence[NodePaths]) -> Findings:
+    """`paths` says which nodes have the `needed_paths`. It is empty if they were not asked."""
+    found, nodes = Findings(), _Nodes(view, stack.name, paths)
+    deployed = {one.spec.name: one.spec for one in of_stack(view, stack.name, Service)}
+    without_socket = []
+    for spec in filter(_has_tasks, stack.services):
+        old = deployed.get(spec.name)
+        problems = list(nodes.obstacles(spec))
+        # A service that is stuck already must not keep the rest of its stack from being deployed.
+        known = set(nodes.obstacles(old)) if problems and old and _has_tasks(old) else set()
+        for text in problems:
+            (found.risks if text in known else found.problems).append(f"{spec.name}: {text}")
+        # Each risk is named once: in the deployment that brings it.
+        known = set(_risks(view, nodes, old)) if old else set()
+        found.risks += [text for text in _risks(view, nodes, spec) if text not in known]
+        sockets = set(DOCKER_SOCKETS) & set(needed_paths(spec))
+        for path in sockets - set(needed_paths(old) if old else ()):
+            if any(path in row.found for row in paths):
+                found.risks.append(
+                    f"{spec.name} gets the node's {path}; if that is Docker's, it shows no task. "
+                    f"For Shoal's, add: --docker-socket {_socket_node(view, stack.name)}"
+                )
+            else:
+                without_socket.append(spec.name)
+    if without_socket:
+        found.refusals.append(
+            f"{', '.join(without_socket)}: Docker's socket makes a service root (the label {API} "
+            "gives fewer rights); to grant it as an admin, and run the stack on one node, add: "
+            f"--docker-socket {_socket_node(view, stack.name)}"
+        )
+    return found
+
+
+def needed_paths(spec: ServiceSpec) -> list[str]:
+    """Return the paths that a node has to have for `spec`, and does not provide by itself."""
+    container = _container(spec)
+    created = {one.target for one in project_mounts.of(container) if one.kind == "host"}
+    sources = [
+        mount.source
+        for mount in container.mounts
+        if mount.type == "bind"
+        and not (mount.bind_options and mount.bind_options.create_mountpoint)
+        and mount.target not in created
+        and mount.source not in (NODE_SOCKET, *TIME_ZONE_FILES)
+    ]
+    sources += [device.partition(":")[0] for device in extensions.parse_stored(spec).devices]
+    return [path for path in dict.fromkeys(sources) if path.startswith("/") and "{{" not in path]
+
+
+class _Nodes:
+    """The nodes as they would be without tasks, and the host-mode ports of other stacks."""
+
+    def __init__(self, view: View, stack: str, paths: Sequence[NodePaths]) -> None:
+        self._all = view.find(Node)
+        self._set = NodeSet()
+        for node in self._all:
+            self._set.put_node(node)
+        self._infos = {info.id: info for info in self._set.all()}
+        self._paths = {row.node_id: row.found for row in paths if not row.unknown}
+        self._port_users = {
+            (task.node_id, port): service
+            for service in view.all(Service)
+            if defaults.host_ports(service.spec) and not service.pending_delete
+            if service.spec.labels.get(STACK) != stack
+            for task in view.find(Task, service_id=service.id)
+            if task.desired_state is TaskState.RUNNING
+            for port in demand(task).ports
+        }
+
+    def obstacles(self, spec: ServiceSpec) -> Iterator[str]:
+        nodes, reasons = self.suitable(spec)
+        yield from reasons
+        for path in needed_paths(spec):
+            if path not in DOCKER_SOCKETS and not self.with_path(nodes, path):
+                yield (
+                    f"no node that can run it has {path}; put it there, or remove it from the "
+                    "service. For a file of the project, write ./NAME"
+                )
+        ports = [(p.protocol, p.published_port) for p in defaults.host_ports(spec)]
+        ports = [port for port in ports if port[1]]
+        for port in ports:
+            if nodes and all((node.id, port) in self._port_users for node in nodes):
+                user = sight.named(self._port_users[nodes[0].id, port])
+                yield f"port {port[1]} is in use on each node, as by {user}; publish another port"
+                break
+        placement = spec.task_template.placement
+        most = len(nodes) * (1 if ports else placement.max_replicas if placement else 0)
+        if spec.mode.name == "replicated" and 0 < most < defaults.replicas(spec):
+            why = f"port {ports[0][1]} of a node" if ports else "max_replicas_per_node"
+            yield f"not all replicas fit, because of {why}; remove that, or write replicas: {most}"
+
+    def suitable(self, spec: ServiceSpec) -> tuple[list[Node], list[str]]:
+        """Return the nodes for `spec`, and the requirements that none of them meets."""
+        wishes = extensions.parse_stored(spec)
+        container = replace(_container(spec), devices=wishes.devices, privileged=wishes.privileged)
+        task = Task(
+            id="trial",
+            spec=replace(spec.task_template, container_spec=container),
+            status=TaskStatus(state=TaskState.NEW),
+            desired_state=TaskState.RUNNING,
+        )
+        by_need = {one.need: one for one in filters(task, demand(task), self._set)}
+        nodes, reasons = self._all, []
+        for need, remedy in _REMEDIES.items():
+            if (rule := by_need.get(need)) is None or not nodes:
+                continue
+            if passed := [node for node in nodes if rule.check(self._infos[node.id], node)]:
+                nodes = passed
+            else:
+                why = rule.explain([self._infos[node.id] for node in nodes])
+                advice = remedy.format(rights=json.dumps(sorted(container.rights)))
+                reasons.append(f"no suitable node ({why}); {advice}")
+        return nodes, reasons
+
+    def with_path(self, nodes: Sequence[Node], path: str) -> list[Node]:
+        """Return those of `nodes` that have `path`, or have not answered."""
+        return [node for node in nodes if path in self._paths.get(node.id, (path,))]
+
+
+def _risks(view: View, nodes: _Nodes, spec: ServiceSpec) -> Iterator[str]:
+    is_database = databases.served_by(_container(spec)) is not None
+    for port in defaults.endpoint_ports(spec):
+        if (is_database or port.target_port in _DATABASE_PORTS) and means_all(port.host_ip):
+            yield (
+                f"{spec.name}: database port {port.target_port} is open to everybody who can reach "
+                "a node. Other services do not need that: remove it from ports:, or write "
+                f'"127.0.0.1:{port.published_port or port.target_port}:{port.target_port}"'
+            )
+            break
+    for path in needed_paths(spec):
+        suitable, _ = nodes.suitable(spec)
+        if 0 < len(having := nodes.with_path(suitable, path)) < len(suitable):
+            yield (
+                f"{spec.name} fails on the nodes that lack {path}; write deploy: {{placement: "
+                f"{{constraints: [node.hostname == {name_of(having[0])}]}}}}"
+            )
+    # Others must not learn which volumes exist.
+    for mount in local_volumes.volume_mounts(spec.task_template) if not restricted_caller() else ():
+        is_external = not (mount.volume_options and STACK in mount.volume_options.labels)
+        if is_external and "{{" not in mount.source and not records.get(view, mount.source).copies:
+            yield (
+                f"{spec.name}: no node has the external volume {mount.source}, so it starts empty; "
+                "if it should have data, correct its name:"
+            )
+
+
+def _socket_node(view: View, stack: str) -> str:
+    """Suggest the node with the stack's volumes, or else a worker, whose socket can do less."""
+    homes = {
+        copy.node_id
+        for service in of_stack(view, stack, Service)
+        for record in records.of_service(view, service)
+        for copy in records.in_use(view, record)
+    }
+
+    def rank(node: Node) -> tuple[bool, bool, bool, str]:
+        return node.id not in homes, not is_ready(node), bool(node.manager_status), name_of(node)
+
+    return name_of(min(view.find(Node), key=rank))
+
+
+def _has_tasks(spec: ServiceSpec) -> bool:
+    """Whether a deployment waits for tasks of `spec`."""
+    if spec.mode.is_job:
+        return is_one_time(spec)
+    return spec.mode.global_ is not None or defaults.replicas(spec) > 0
+
+
+def _container(spec: ServiceSpec) -> ContainerSpec:
+    return spec.task_template.container_spec or ContainerSpec()

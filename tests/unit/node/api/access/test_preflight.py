@@ -1,0 +1,97 @@
+"""A dry run names all that would make a deployment fail, at once, and changes nothing."""
+
+import itertools
+import json
+from pathlib import Path
+
+import pytest
+
+from common.compose import project, stack
+from common.model.host_paths import NodePaths
+
+PATH = "/shoal/stacks/app/deployments"
+# Keys of a service, each with words of its problem
+FAULTS = {
+    "ports: ['80:3000']": 'write "shoal.route: HOST:3000" under deploy: labels:',
+    "privileged: true": 'service_rights = ["privileged"]',
+    "deploy: {placement: {constraints: [node.labels.a == b]}}": "node.labels.a == b",
+    "mem_reservation: 9000g": "lower deploy: resources: reservations:",
+    "platform: linux/s390x": "correct platform:",
+    "volumes: ['/srv/gone.conf:/a:ro']": "has /srv/gone.conf",
+    "devices: [/dev/gone]": "has /dev/gone",
+    "secrets: [gone]": "shoal secret create gone FILE",
+    "configs: [gone]": "shoal config create gone FILE",
+    "networks: [gone]": "shoal network create --driver overlay gone",
+    "volumes: ['/var/run/docker.sock:/s']": "add: --docker-socket ",
+    "scale: 9, ports: ['127.0.0.1:81:80']": "write replicas: 1",
+    "cap_add: [FLY]": "FLY",
+}
+
+
+def request(*services):
+    text = "services:\n" + "".join(
+        f"  s{n}: {{image: a, {one}}}\n" for n, one in enumerate(services)
+    )
+    for kind in ("secrets", "configs", "networks", "volumes"):
+        text += f"{kind}: {{gone: {{external: true}}}}\n"
+    files = project.Request(Path("/p"), (Path("c.yaml"),))
+    found = project.load(files, {}, lambda path: text.encode() if path.name == "c.yaml" else b"")
+    return {"Stack": stack.stack(found, "app")}
+
+
+async def check(api, *services):
+    return await api.admin("POST", f"{PATH}?dryRun=1&checkOnly=1", request(*services))
+
+
+@pytest.fixture(autouse=True)
+def paths_of_nodes(monkeypatch):
+    async def ask(_, nodes, paths):
+        return [NodePaths(node_id=one.id, hostname="", found={"/srv/a": "file"}) for one in nodes]
+
+    monkeypatch.setattr("node.api.cluster.stack_preflight.ask_nodes", ask)
+
+
+async def test_no_problem_hides_another(api):
+    for chosen in (*itertools.combinations(FAULTS, 2), FAULTS):
+        text = "\n".join((await check(api, *chosen))["Problems"])
+        assert {fault for fault, words in FAULTS.items() if words in text} == set(chosen), text
+    assert "app" not in [one["Name"] for one in await api.admin("GET", "/shoal/stacks")]
+
+
+async def test_a_plan_names_all_problems_of_one_service(api):
+    chosen = list(FAULTS)[:6] + list(FAULTS)[7:10]
+    body = request(", ".join(chosen))
+    status, text = await api.call("admin", "POST", f"{PATH}?dryRun=1", body, stacks=("*",))
+    assert status == 400
+    assert [one for one in chosen if FAULTS[one] not in json.loads(text)["message"]] == []
+
+
+async def test_what_can_work_is_no_problem(api):
+    mounts = "volumes: ['/srv/a:/a:ro', '/etc/timezone:/etc/timezone:ro']"
+    found = await check(api, mounts, "scale: 0, privileged: true", "ports: ['127.0.0.1:5432:5432']")
+    assert found == {"Problems": [], "IsRefused": False, "Risks": []}
+
+
+async def test_a_stuck_service_does_not_block_its_stack(api):
+    await api.admin("POST", PATH, request("privileged: true"))
+    found = await check(api, "privileged: true", "init: true")
+    assert (found["Problems"], len(found["Risks"])) == ([], 1)
+
+
+@pytest.mark.parametrize(
+    ("keys", "words"),
+    [("ports: ['15432:5432']", '"127.0.0.1:15432:5432"'), ("volumes: ['gone:/a']", "starts empty")],
+)
+async def test_a_risk_is_named_once(api, keys, words):
+    [risk] = (await check(api, keys))["Risks"]
+    assert words in risk
+    await api.admin("POST", PATH, request(keys))
+    assert (await check(api, keys))["Risks"] == []
+
+
+async def test_the_role_deploy_learns_all_that_it_may_not_use_but_no_path(api):
+    body = request("cap_add: [NET_ADMIN], volumes: ['/srv/gone:/a']", "ports: ['53:53']")
+    _, text = await api.call(
+        "deploy", "POST", f"{PATH}?dryRun=1&checkOnly=1", body, stacks=("app",)
+    )
+    assert ["needs the role admin" in one for one in json.loads(text)["Problems"]] == [True] * 3
