@@ -33,8 +33,9 @@ def complete(stack: Spec, project: Project, deployed: Deployed, socket_node: str
     if socket_node and not users:
         raise CliError("--docker-socket: no service mounts /var/run/docker.sock; leave it out")
     if users:
-        node = stack["Labels"].get(docker_socket.SOCKET_NODE)
-        where = f"; the stack runs on {node}" if node else ""
+        where = (
+            "; the stack runs on one node" if docker_socket.ON_ONE_NODE in stack["Labels"] else ""
+        )
         rights = "root on its node, and on a manager, root on the whole cluster"
         project.problems.note((), f"{', '.join(users)}: Docker's socket means {rights}{where}")
 

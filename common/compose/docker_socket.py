@@ -5,7 +5,7 @@ from common.compose.translations import Deployed, container_of
 from common.model import extension_labels
 from common.protocol.api_socket import DOCKER_SOCKETS, NODE_SOCKET
 
-SOCKET_NODE = "shoal.docker_socket"  # on a stack: the hostname that --docker-socket has named
+ON_ONE_NODE = "shoal.docker_socket"  # on a stack that --docker-socket keeps on one node
 
 
 def socket_mounts(spec: Spec, sources: tuple[str, ...] = DOCKER_SOCKETS) -> list[Spec]:
@@ -19,7 +19,6 @@ def grant(stack: Spec, deployed: Deployed, node: str = "") -> list[str]:
     Without `node`, only the services that were granted it earlier keep it. A node's socket shows
     only that node's containers, so the stack runs there, unless its file places those services.
     """
-    chosen = node or deployed.labels.get(SOCKET_NODE, "")
     users = []
     for spec in filter(socket_mounts, stack["Services"]):
         had_it = socket_mounts(deployed.services.get(spec["Name"], {}), (NODE_SOCKET,))
@@ -31,15 +30,22 @@ def grant(stack: Spec, deployed: Deployed, node: str = "") -> list[str]:
             users.append(spec)
             for mount in socket_mounts(spec):
                 mount["Source"] = NODE_SOCKET
-    if chosen and not all(map(_is_placed, users)):
-        stack["Labels"] = stack.get("Labels", {}) | {SOCKET_NODE: chosen}
+    unplaced = [spec["Name"] for spec in users if not _is_placed(spec)]
+    if unplaced and (node or ON_ONE_NODE in deployed.labels):
+        # The node is read from the deployed spec, where a recovery names its successor.
+        wanted = (
+            [f"node.hostname == {node}"] if node else _constraints(deployed.services[unplaced[0]])
+        )
+        stack["Labels"] = stack.get("Labels", {}) | {ON_ONE_NODE: "on"}
         for spec in stack["Services"]:
             if not _is_placed(spec):
-                placement = spec["TaskTemplate"].setdefault("Placement", {})
-                placement["Constraints"] = [f"node.hostname == {chosen}"]
+                spec["TaskTemplate"].setdefault("Placement", {})["Constraints"] = list(wanted)
     return [spec["Name"] for spec in users]
 
 
+def _constraints(spec: Spec) -> list[str]:
+    return list((spec["TaskTemplate"].get("Placement") or {}).get("Constraints") or ())
+
+
 def _is_placed(spec: Spec) -> bool:
-    placement = spec["TaskTemplate"].get("Placement", {})
-    return bool(placement.get("Constraints") or spec["Mode"].keys() & {"Global", "GlobalJob"})
+    return bool(_constraints(spec) or spec["Mode"].keys() & {"Global", "GlobalJob"})

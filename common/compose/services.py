@@ -90,6 +90,10 @@ def service(
         section.detail("container_name", why)
     deploy = section.section("deploy")
     mode = _mode(deploy, section)
+    published = ports(section)
+    if published and {"Target": "host"} in networks:
+        section.note("ports", "is left out: on network host, the program's own ports are open")
+        published = []
     spec = {
         "Name": name,
         "Labels": _labels(deploy, section, depends_on),
@@ -109,7 +113,7 @@ def service(
         "EndpointSpec": compact(
             {
                 "Mode": deploy.choice_as_docker("endpoint_mode", ("vip", "dnsrr")),
-                "Ports": ports(section),
+                "Ports": published,
             }
         ),
     }

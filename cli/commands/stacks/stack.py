@@ -533,7 +533,11 @@ def _resolve_paths(
     from cli.project_paths.resolve import resolve
 
     outcomes = resolve(client, project, spec, flags)
-    project.problems.check()
+    try:
+        project.problems.check()
+    except Invalid as error:
+        others = preflight.known_problems(client, spec)
+        raise CliError("\nError: ".join([str(error), *others])) from error
     return outcomes
 
 

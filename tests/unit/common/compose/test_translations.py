@@ -123,6 +123,10 @@ def test_bridges_and_names_with_dots(directory):
         directory.stack()
 
 
+def test_network_host_publishes_no_ports(service):
+    assert service("network_mode: host\nports: [80]") == service("network_mode: host")
+
+
 def test_a_quota_is_a_limit_of_cpus(service):
     assert service("cpu_quota: 50000")["TaskTemplate"] == service("cpus: 0.5")["TaskTemplate"]
 
