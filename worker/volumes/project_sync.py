@@ -30,6 +30,7 @@ _TEMPORARY = ".shoal-project.new"
 # Nobody knows which users will write: entrypoints drop root, and services share directories. Users
 # of the node cannot reach into volumes.
 _OPEN_MODE = 0o777
+_NEW_MODE = 0o1700  # tells a directory from the application's until it has a stamp
 
 Tree: TypeAlias = dict[str, "Tree | ProjectFile"]
 
@@ -65,6 +66,7 @@ def sync(
     with contextlib.ExitStack() as opened:
         here = os.open(volume, os.O_RDONLY | os.O_DIRECTORY)
         opened.callback(os.close, here)
+        _open_up(here, 0o755)  # as the engine creates volumes
         for name in names[:-1] if single else names:
             _open_up(here)
             _make_directory(here, name)
@@ -78,9 +80,7 @@ def sync(
             raise OSError(errno.EISDIR, "a single file needs a subpath")
         else:
             _open_up(here)
-            _remove_temporary(here)
-            work.update_file(here, subpath, single)
-            os.fsync(here)
+            work.update_single_file(here, subpath, single)
     return work.kept
 
 
@@ -91,17 +91,17 @@ class _Sync:
         self.kept: list[str] = []
 
     def update_directory(self, fd: int, path: str, tree: Tree) -> None:
+        wanted, known = _directory_stamp(path, tree), len(self.kept)
+        if is_outdated := _read_stamp(fd) != wanted:
+            _invalidate(fd)
         _open_up(fd)
         self._take_over(fd, tree)
-        wanted, known = _directory_stamp(path, tree), len(self.kept)
-        if _read_stamp(fd) != wanted:
-            os.setxattr(fd, STAMP, _UNFINISHED)
-            os.fsync(fd)
+        if is_outdated:
             self._remove_others(fd, path, tree)
             for name, entry in tree.items():
                 inner = os.path.join(path, name)
                 if isinstance(entry, ProjectFile):
-                    self.update_file(fd, inner, entry)
+                    self._update_file(fd, inner, entry)
                 elif not _make_directory(fd, name):
                     self.kept.append(inner)
             os.fsync(fd)
@@ -115,10 +115,19 @@ class _Sync:
                     if below is not None:
                         self.update_directory(below, os.path.join(path, name), entry)
 
+    def update_single_file(self, directory: int, path: str, file: ProjectFile) -> None:
+        with _open(directory, os.path.basename(path), stat.S_IFREG) as old:
+            if old is not None and _read_stamp(old) == _file_stamp(path, file):
+                return
+        if _read_stamp(directory):  # another mount has the whole directory
+            _invalidate(directory)
+        _remove_temporary(directory)
+        self._update_file(directory, path, file)
+        os.fsync(directory)
+
     def _take_over(self, fd: int, tree: Tree) -> None:
         """Give a directory to the first user other than root, who may have to change its mode."""
-        info = os.fstat(fd)
-        if not self._owner[0] or info.st_uid or stat.S_IMODE(info.st_mode) != _OPEN_MODE:
+        if not self._owner[0] or not _has_mode(fd, _OPEN_MODE):
             return
         for name in tree:
             with _open(fd, name, stat.S_IFREG) as file:
@@ -137,20 +146,23 @@ class _Sync:
                         os.unlink(name, dir_fd=fd)
             if not isinstance(entry, dict) and depth < DEPTH_MAX:
                 self._remove_directory(fd, inner, depth + 1)
+            if isinstance(entry, ProjectFile) and inner not in self._mounted:
+                with contextlib.suppress(OSError):  # only an empty directory gives way to a file
+                    os.rmdir(name, dir_fd=fd)
 
     def _remove_directory(self, parent: int, path: str, depth: int) -> None:
         name = os.path.basename(path)
         with _open(parent, name, stat.S_IFDIR) as fd:
-            if fd is None or not _read_stamp(fd):
+            if fd is None or not (_read_stamp(fd) or _has_mode(fd, _NEW_MODE)):
                 return
-            os.setxattr(fd, STAMP, _UNFINISHED)
+            _invalidate(fd)
             self._remove_others(fd, path, {}, depth)
             os.fsync(fd)
             if path not in self._mounted:
                 with contextlib.suppress(OSError):  # it has files of the application
                     os.rmdir(name, dir_fd=parent)
 
-    def update_file(self, directory: int, path: str, file: ProjectFile) -> None:
+    def _update_file(self, directory: int, path: str, file: ProjectFile) -> None:
         name, stamp = os.path.basename(path), _file_stamp(path, file)
         with _open(directory, name, stat.S_IFREG) as old:
             if old is None:
@@ -244,14 +256,24 @@ def _open(directory: int, name: str, kind: int) -> Iterator[int | None]:
 def _make_directory(parent: int, name: str) -> bool:
     """Create a directory for `_open_up`. Return False if something else has its name."""
     with contextlib.suppress(FileExistsError):
-        os.mkdir(name, 0o700, dir_fd=parent)
+        os.mkdir(name, _NEW_MODE, dir_fd=parent)
     return stat.S_ISDIR(os.stat(name, dir_fd=parent, follow_symlinks=False).st_mode)
 
 
-def _open_up(fd: int) -> None:
-    """Let all users write to a directory that is still as this daemon has created it."""
+def _invalidate(directory: int) -> None:
+    os.setxattr(directory, STAMP, _UNFINISHED)
+    os.fsync(directory)
+
+
+def _has_mode(fd: int, mode: int) -> bool:
+    """Whether a directory belongs to this daemon and has `mode`. It may have inherited setgid."""
     info = os.fstat(fd)
-    if info.st_uid == os.geteuid() and info.st_mode & 0o777 in (0o700, 0o755):
+    return info.st_uid == os.geteuid() and info.st_mode & 0o1777 == mode
+
+
+def _open_up(fd: int, first_mode: int = _NEW_MODE) -> None:
+    """Let all users write to a directory that is still as this daemon has created it."""
+    if _has_mode(fd, first_mode):
         with os.scandir(fd) as entries:
             if next(entries, None) is None:
                 os.fchmod(fd, _OPEN_MODE)
