@@ -6,14 +6,14 @@ of an earlier deployment can answer for this one.
 
 import dataclasses
 import datetime as dt
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from common.model.deployment import Step
 from common.model.node import Availability, Node, NodeState
 from common.model.service import Service
-from common.model.task import Task, TaskState
+from common.model.task import Task, TaskSpec, TaskState
 from manager.control.chunked import by_age
-from manager.orchestrator import time_limit, update
+from manager.orchestrator import absent_nodes, time_limit, update
 from manager.orchestrator.global_services import takes_new
 from manager.orchestrator.reconcile_state import (
     deadline,
@@ -21,12 +21,13 @@ from manager.orchestrator.reconcile_state import (
     has_exited,
     is_active,
     key_of,
+    node_is_down,
 )
 from manager.specs import defaults, extensions, revisions
 from manager.specs.servers import is_server
 from manager.specs.task_dirty import is_dirty
 from manager.store.view import View
-from manager.volume_rules.nodes import name_of
+from manager.volume_rules.nodes import name_of, obstacle
 
 # A task without a health check in its spec has to run for so long, as in the docker command.
 STABLE = dt.timedelta(seconds=5)
@@ -159,11 +160,46 @@ def _of_lasting(
         return Progress(f"{text}: {NO_NODE}")
     if is_global and (blocked := _kept_by_pause(view, service, everything)):
         return Progress(f"{text}: {blocked}", blocked=blocked)
-    if len(running) + len(ended) != wanted or serving > len(running):
+    excused = _excused(view, service, tasks) if 0 < len(running) < wanted and not is_global else 0
+    if len(running) + len(ended) + excused != wanted or serving > len(running):
         return Progress(_with_trouble(text, tasks))
     if not _has_check(service) and any(deadline(now, t.updated_at, STABLE) for t in running):
         return Progress(f"{text}; waiting {STABLE.seconds} s to see that they stay up")
+    if excused:
+        return Progress(f"{text}, {excused} waiting for a node that is away", is_ready=True)
     return Progress(f"{text}, {len(ended)} completed" if ended else f"{text}: converged", True)
+
+
+def _excused(view: View, service: Service, tasks: Sequence[Task]) -> int:
+    """Count the replicas that do not run only because a node is away."""
+    nodes = absent_nodes.suitable_for(view, service.spec)
+    if not nodes:
+        return 0
+    down = {node.id for node in nodes if node_is_down(node)}
+    slots = {
+        task.slot
+        for task in filter(is_active, tasks)
+        if task.node_id in down or (task.status.state is TaskState.PENDING and task.status.err)
+    }
+    return min(len(slots), sum(absent_nodes.capacity(node, service.spec) for node in nodes))
+
+
+def absence_warnings(view: View, names: Iterable[str]) -> list[str]:
+    """Name the nodes that are down, and other absent ones that these services lack."""
+    short: dict[str, list[str]] = {node.id: [] for node in view.all(Node) if node_is_down(node)}
+    for service in (one for name in names for one in view.find(Service, name=name)):
+        nodes, mode = absent_nodes.suitable_for(view, service.spec), service.spec.mode
+        tasks = view.find(Task, service_id=service.id) if nodes else []
+        if mode.global_ is not None or (not mode.is_job and _excused(view, service, tasks)):
+            busy = {task.node_id for task in tasks if _runs(view, task)}
+            for node in (one for one in nodes if one.id not in busy):
+                short.setdefault(node.id, []).append(service.spec.name)
+    return sorted(
+        f"node {name_of(node)} {obstacle(view, id, TaskSpec())}"
+        + (f", so {', '.join(sorted(own))} will have fewer tasks until it is back" if own else "")
+        for id, own in short.items()
+        for node in filter(None, [view.get(Node, id)])
+    )
 
 
 def _kept_by_pause(view: View, service: Service, tasks: Sequence[Task]) -> str:
@@ -217,7 +253,10 @@ def ending(task: Task) -> str:
 def _places(view: View, service: Service, tasks: Sequence[Task]) -> set[str]:
     """Return the ids of the nodes that have to run a task of a global service."""
     nodes = {node.id for node in view.all(Node) if takes_new(service.spec, node)}
-    return nodes | {task.node_id for task in tasks if is_active(task)}
+    others = {task.node_id for task in tasks if is_active(task)} - nodes
+    # A job's task may have completed on a node that is down now, or may still be working there.
+    is_job = service.spec.mode.is_job
+    return nodes | {id for id in others if is_job or not node_is_down(view.get(Node, id))}
 
 
 def _is_old(view: View, service: Service, task: Task) -> bool:

@@ -346,6 +346,7 @@ def _is_up_to_date(view: View, service: Service) -> bool:
 
 
 def _is_skipped(view: View, task: Task) -> bool:
-    """Whether updates leave out `task`, because it is bound to a paused node."""
-    node = None if task.slot else view.get(Node, task.node_id)
-    return node is not None and node.spec.availability is Availability.PAUSE
+    """Whether updates leave out `task`: its node is down, or it is bound to a paused one."""
+    if (node := view.get(Node, task.node_id)) is None:
+        return False
+    return node_is_down(node) or (not task.slot and node.spec.availability is Availability.PAUSE)

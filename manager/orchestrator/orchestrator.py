@@ -28,7 +28,7 @@ from common.model.service import Service
 from common.model.task import Task, TaskState
 from manager.control.chunked import STEP, for_each_in_chunks, sorted_by_age
 from manager.control.loop import PlaceTasks, leave_to_scheduler
-from manager.orchestrator import dependencies, handover, restart, update
+from manager.orchestrator import absent_nodes, dependencies, handover, restart, update
 from manager.orchestrator.conflicts import check_way_back
 from manager.orchestrator.dependency_index import DependencyIndex
 from manager.orchestrator.global_services import GlobalMode
@@ -407,7 +407,8 @@ def _plan(
         return context.service
     if update.is_under_way(context.service) and not task_plan.is_part:
         is_unplaced = all(map(is_unassigned, filter(is_active, task_plan.tasks())))
-        context = dataclasses.replace(context, is_unplaced=is_unplaced)
+        lacks_node = bool(absent_nodes.suitable_for(view, context.service.spec))
+        context = dataclasses.replace(context, is_unplaced=is_unplaced, lacks_node=lacks_node)
     judged = update.check_failures(
         context, task_plan, functools.partial(check_way_back, view, context.service)
     )

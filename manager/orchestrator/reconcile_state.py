@@ -40,6 +40,7 @@ class ServiceContext:
     - `before`: while an update is paused or waits for a migration, the same data with the service
       from before the update; None if that spec cannot be used any more
     - `is_unplaced`: True if an update is in progress, and no task that should run has a node
+    - `lacks_node`: True if an update is in progress, and a node that suits the service is away
     - `spared`: ids of the tasks that stay on a drained node for now (see `handover.py`)
     """
 
@@ -53,6 +54,7 @@ class ServiceContext:
     update_waits_for: str = ""
     before: "ServiceContext | None" = None
     is_unplaced: bool = False
+    lacks_node: bool = False
     spared: frozenset[str] = frozenset()
 
     def after(self, task: Task | None) -> "ServiceContext":

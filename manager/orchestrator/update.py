@@ -47,6 +47,7 @@ from manager.orchestrator.reconcile_state import (
     has_exited,
     is_active,
     is_unassigned,
+    node_is_down,
     node_is_drained,
 )
 from manager.scheduler.scheduler import CLOSED_MESSAGE
@@ -269,12 +270,26 @@ def _close_surplus(context: ServiceContext, task_plan: TaskPlan) -> None:
         if len(slot.active) < 2 or not (clean := _clean(context, slot)):
             continue
         best = max(clean, key=lambda task: (task.status.state, task.created_at, task.id))
+        yields = stop_first or _must_make_room(context, task_plan, best)
         replaces = best.status.state is TaskState.RUNNING or (
-            stop_first and _is_prepared(context, best)
+            (stop_first or _must_make_room(context, task_plan, best))
+            and _is_prepared(context, best)
         )
         for task in slot.active if replaces else clean:
             if task is not best:
                 task_plan.desire(task, TaskState.SHUTDOWN)
+
+
+def _must_make_room(context: ServiceContext, task_plan: TaskPlan, task: Task) -> bool:
+    """Whether start-first has lost the spare room for `task`, while another replica can serve."""
+    if not (context.lacks_node and task.slot and is_unassigned(task)):
+        return False
+    return any(
+        other.slot != task.slot
+        and other.status.state is other.desired_state is TaskState.RUNNING
+        and not node_is_drained(context.node(other.node_id))
+        for other in task_plan.tasks()
+    )
 
 
 def _is_prepared(context: ServiceContext, task: Task) -> bool:
@@ -476,7 +491,9 @@ def _is_awaited(context: ServiceContext, slot: Slot, task: Task) -> bool:
     if len(slot.tasks) == 1 or (is_proven and task.created_at < since):
         return False
     fits_nowhere = task.status.state is TaskState.PENDING and task.status.err
-    if not fits_nowhere or task.desired_state is TaskState.READY or context.is_unplaced:
+    is_lost = any(old.node_id and node_is_down(context.node(old.node_id)) for old in slot.active)
+    waits_its_turn = task.desired_state is TaskState.READY and not is_lost
+    if not fits_nowhere or waits_its_turn or context.is_unplaced:
         return True
     return any(_gives_way(context, old, min(since, task.created_at)) for old in slot.tasks)
 

@@ -19,7 +19,7 @@ from common.model.deployment import Deployment, DeploymentRequest, RollbackReque
 from common.model.extension_labels import AUTOSCALE, AUTOSCALE_CPU, DEPENDS_ON
 from common.model.image import RegistryAuth
 from common.model.network import Network, NetworkSpec
-from common.model.node import Availability
+from common.model.node import Availability, Node, NodeState
 from common.model.secret import Secret, SecretSpec
 from common.model.service import (
     EndpointSpec,
@@ -36,6 +36,7 @@ from common.model.task import (
     FileTarget,
     LogDriver,
     NetworkAttachmentConfig,
+    Placement,
     PortConfig,
     RestartPolicy,
     SecretReference,
@@ -48,9 +49,11 @@ from manager.allocator.allocator import Allocator
 from manager.api.runs import put_run
 from manager.deployments import history
 from manager.deployments.deployer import Deployer
+from manager.deployments.progress import absence_warnings
 from manager.diagnosis.deployment_problems import deployment_problems
 from manager.orchestrator.garbage_collector import GarbageCollector
 from manager.orchestrator.secret_versions import references
+from manager.scheduler.scheduler import Scheduler
 from tests.support import build
 from tests.support.fake_agents import FakeAgents, Leader, image_of, running, until
 from tests.support.memory_proposer import LoopClock, memory_store
@@ -562,6 +565,74 @@ async def test_a_completed_task_on_a_drained_node_does_not_hold_up_a_deployment(
     await cluster.put(build.node("n1", availability=Availability.DRAIN))
     await asyncio.sleep(30)
     assert (await cluster.deploy(spec)).state == "succeeded"
+
+
+def one_per_node(version, replicas=3, order="stop-first", grace="10s"):
+    def spec(name, needs="", **more):
+        labels = {"shoal.loss_grace": grace} | ({DEPENDS_ON: needs} if needs else {})
+        return build.service(f"s_{name}", image=f"{name}:{version}", labels=labels, **more).spec
+
+    policy = UpdateConfig(order=order)
+    api = spec("api", replicas=replicas, update=policy, rollback=policy)
+    template = replace(api.task_template, placement=Placement(max_replicas=1))
+    others = spec("agent", global_=True), spec("front", "api:healthy,agent:healthy")
+    return StackSpec(name="s", services=(replace(api, task_template=template), *others))
+
+
+async def use_scheduler(cluster):
+    await cluster.leader.kill()
+    cluster.agents.full = True
+    loops = [Allocator(), Scheduler(), Deployer(cluster.deployments, NoRoutes())]
+    cluster.leader = Leader(cluster.store, Ids(random.Random(3)), lambda: loops)
+    cluster.leader.start()
+
+
+async def take_away(cluster, how):
+    node = cluster.store.view().get(Node, cluster.tasks("api")[0].node_id)
+    status = replace(node.status, state=NodeState.DOWN, down_since=LoopClock().now())
+    spec = replace(node.spec, availability=Availability.DRAIN)
+    await cluster.put(replace(node, status=status) if how == "down" else replace(node, spec=spec))
+    return node.id
+
+
+@pytest.mark.parametrize("after_s", [-60, 0, 0.3, 6])
+@pytest.mark.parametrize(("how", "grace"), [("drained", "10s"), ("down", "10s"), ("down", "1h")])
+@pytest.mark.parametrize(("replicas", "order"), [(3, "stop-first"), (2, "start-first")])
+async def test_a_node_that_is_away_holds_up_no_deployment(
+    cluster, after_s, how, grace, replicas, order
+):
+    await use_scheduler(cluster)
+    await cluster.deploy(one_per_node(1, replicas, order, grace))
+    if after_s <= 0:
+        away = await take_away(cluster, how)
+        await asyncio.sleep(-after_s)
+    await cluster.start(one_per_node(2, replicas, order, grace))
+    if after_s > 0:
+        await asyncio.sleep(after_s)
+        away = await take_away(cluster, how)
+
+    def images():
+        tasks = running(cluster.store.view().find(Task))
+        return {image_of(task) for task in tasks if task.node_id != away}
+
+    assert (await cluster.ended(2)).error == ""
+    assert images() == {"api:2", "agent:2", "front:2"}
+    [warning] = absence_warnings(cluster.store.view(), ["s_agent", "s_front"])
+    assert warning.startswith(f"node {away} is {how}, so s_agent will")
+    assert (await cluster.roll_back()).error == ""
+    assert images() == {"api:1", "agent:1", "front:1"}
+    await cluster.deploy(one_per_node(3, replicas, order, grace))
+    await cluster.put(build.node(away))
+    await asyncio.sleep(60)
+    assert cluster.serving("api") == ["api:3"] * replicas
+    assert cluster.serving("agent") == ["agent:3"] * 3
+
+
+async def test_an_absent_node_does_not_excuse_replicas_that_would_never_fit(cluster):
+    await use_scheduler(cluster)
+    await cluster.deploy(one_per_node(1))
+    await take_away(cluster, "drained")
+    assert (await cluster.deploy(one_per_node(1, replicas=4))).state == "failed"
 
 
 def site(version, **fronts):

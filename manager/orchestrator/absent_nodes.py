@@ -1,0 +1,29 @@
+"""Finds the room that a service lacks because nodes are down, drained or paused. Does no I/O."""
+
+from common.model.node import Availability, Node
+from common.model.service import ServiceSpec
+from common.model.task import Placement, ResourceRequirements, Resources
+from manager.orchestrator.reconcile_state import node_is_down
+from manager.specs import constraint, defaults
+from manager.specs.task_dirty import constraints
+from manager.store.view import View
+
+
+def suitable_for(view: View, spec: ServiceSpec) -> list[Node]:
+    """Return the absent nodes that could otherwise run a task of `spec`."""
+    return [
+        node
+        for node in view.all(Node)
+        if node_is_down(node) or node.spec.availability is not Availability.ACTIVE
+        if constraint.fits(constraints(spec.task_template), node) and capacity(node, spec)
+    ]
+
+
+def capacity(node: Node, spec: ServiceSpec) -> int:
+    """Return how many tasks of `spec` fit on `node` if it has no others."""
+    template, has = spec.task_template, node.description.resources
+    limits = [(template.placement or Placement()).max_replicas or defaults.replicas(spec) or 1]
+    limits += [1 for port in defaults.host_ports(spec) if port.published_port]
+    needs = (template.resources or ResourceRequirements()).reservations or Resources()
+    amounts = (has.nano_cpus, needs.nano_cpus), (has.memory_bytes, needs.memory_bytes)
+    return min(limits + [total // each for total, each in amounts if each])
