@@ -14,6 +14,7 @@ from common.model.node import NodeDescription, TLSInfo
 from common.model.routes import NETWORK_ID
 from common.model.task import Task
 from common.protocol.layer_peers import ImagePeer
+from common.protocol.local_volumes import ImagePull
 from node.host.node_description import describe
 from node.membership.credentials.identity import NodeIdentity
 from node.membership.member import ClusterMembership
@@ -23,6 +24,7 @@ from worker.agent.agent import Agent, Handlers, Host
 from worker.agent.api_sockets import ApiSockets
 from worker.agent.executor import EngineExecutor, has_path
 from worker.agent.image_peers import ImagePeerDirectory
+from worker.agent.task_images import TaskImages
 from worker.agent.task_secrets import TaskFiles
 from worker.engine.task_leftovers import release_volume
 from worker.images.registry.layer_fetcher import Peers
@@ -128,6 +130,13 @@ def _handlers(
         cluster = ClusterFiles(lambda: membership.manager, worker.images.shared, clock)
         return BackupTasks(ResticHost(worker.engine, worker.images, config), cluster)
 
+    async def pull(image: ImagePull, peer: ImagePeer) -> None:
+        async def peers() -> Peers:
+            ask = partial(layer_route.ask, membership.trust.client)
+            return Peers(membership.state.node_id, (peer,) if peer.address else (), ask)
+
+        await TaskImages(worker.images).ensure(image.name, image.auth, peers, image.stack)
+
     plugins = CSIPlugins(config.csi_directory)
     return Handlers(
         networks=worker.networks,
@@ -141,6 +150,7 @@ def _handlers(
             partial(volume_route.ask, membership.trust.client),
             partial(release_volume, worker.engine, lambda: worker.task_needs()),
             lambda task, progress: backup_tasks().do(task, progress),
+            pull,
         ),
         holders=ImagePeerDirectory(),
         proxy=NodeProxy(config.run_dir / "proxy", partial(worker.networks.node_at, NETWORK_ID)),

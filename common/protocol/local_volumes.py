@@ -14,6 +14,7 @@ new node sends `GET /volumes/MOVE` to the old node's cluster listener, over mutu
 import msgspec
 
 from common.model.host_paths import PathKind
+from common.model.image import RegistryAuth
 from common.model.node import VolumeInventory
 from common.protocol.backups import BackupResult, BackupTask
 
@@ -23,6 +24,7 @@ MARKS_MAX = 200  # number of marks in one request
 
 # Describe the volume `name`, or all volumes with files only on this node, except anonymous volumes
 LIST = "list"
+PULL = "pull"  # get `image`, if possible with the layers of node `peer` at `address`
 OFFER = "offer"  # let node `peer` read the files of the volume `name`
 FETCH = "fetch"  # copy the volume from node `peer` at `address`, and check the copy
 PLACE = "place"  # turn the checked copy into the volume `name`
@@ -71,6 +73,14 @@ class VolumeReport(msgspec.Struct, frozen=True, kw_only=True):
     removed: tuple[str, ...] = ()
 
 
+class ImagePull(msgspec.Struct, frozen=True, kw_only=True):
+    """The image of a service that is about to follow its volume."""
+
+    name: str
+    auth: RegistryAuth | None = None
+    stack: str = ""
+
+
 class VolumeRequest(msgspec.Struct, frozen=True, kw_only=True, tag="volume"):
     """Ask a node to do `action`.
 
@@ -87,6 +97,7 @@ class VolumeRequest(msgspec.Struct, frozen=True, kw_only=True, tag="volume"):
     old_name: str = ""
     marks: dict[str, VolumeMark] = {}  # by the name of the volume
     backup: BackupTask | None = None
+    image: ImagePull | None = None
     paths: tuple[str, ...] = ()
 
 

@@ -117,6 +117,10 @@ class Deployments:
                 return await self._shown(view, one)
         raise NotFound(f"deployment {number} of stack {stack} not found")
 
+    def absence_warnings(self, services: Collection[str]) -> tuple[str, ...]:
+        """Name the nodes that these services have to do without."""
+        return tuple(progress.absence_warnings(self._store.view(), services))
+
     async def _shown(self, view: View, deployment: Deployment) -> ShownDeployment:
         tasks = sum(view.count(Task, service_id=step.service_id) + 1 for step in deployment.steps)
         return await calculate(10 * tasks, lambda: shown(view, deployment, self._clock.now()))
@@ -171,7 +175,7 @@ class Deployments:
 
         def warnings() -> tuple[str, ...]:
             if wanted is None:
-                return ()
+                return self.absence_warnings([step.name for step in deployment.steps])
             view = self._store.shown(wanted)
             services = (one for s in deployment.steps for one in view.find(Service, name=s.name))
             return tuple(text for one in services for text in service_warnings.warnings(view, one))

@@ -6,6 +6,8 @@ from common.model import extension_labels
 from common.model.node import Node
 from common.model.service import Service, ServiceSpec
 from common.model.task import ResourceRequirements, Resources, Task, TaskState
+from manager.deployments.order import is_routed
+from manager.orchestrator.dependencies import dependents
 from manager.scheduler.nodeset import is_ready
 from manager.specs import (
     backup_labels,
@@ -60,10 +62,10 @@ def _start_first_warnings(view: View, service: Service) -> list[str]:
 
 
 def _gap_warnings(view: View, service: Service) -> list[str]:
-    """Warn if a volume keeps a stack from replacing the only task of a route without a gap."""
+    """Warn if a volume keeps a stack from replacing the only task behind a route without a gap."""
     spec = service.spec
     if (
-        not spec.labels.keys() >= {extension_labels.STACK, extension_labels.ROUTE}
+        extension_labels.STACK not in spec.labels
         or (spec.update_config is not None and spec.update_config.order)
         or spec.mode.name != "replicated"
         or update_order.database_volume(service)
@@ -76,8 +78,12 @@ def _gap_warnings(view: View, service: Service) -> list[str]:
         )
     ):
         return []
+    routed = (one for one in (service, *dependents(view, service)) if is_routed(one.spec))
+    if (front := next(routed, None)) is None:
+        return []
+    route = "its route" if front is service else f"the route of {front.spec.name}"
     return [
-        f"{spec.name} has a volume, so it stops before its new task starts, and its route loses "
+        f"{spec.name} has a volume, so it stops before its new task starts, and {route} loses "
         "requests; if two tasks can share the files, write order: start-first under deploy: "
         "update_config: (or stop-first, if they cannot)"
     ]
@@ -88,7 +94,7 @@ def _has_closed_gap(view: View, service: Service) -> bool:
     before = service.previous_spec
     return (
         before is not None
-        and extension_labels.ROUTE in before.labels
+        and not before.labels.keys().isdisjoint({extension_labels.ROUTE, extension_labels.STACK})
         and bool(sharing.shared_at_update(view, replace(service, spec=before)))
     )
 

@@ -29,6 +29,9 @@ from manager.local_volumes.completion import Completion, Stranded, completion_of
 from manager.local_volumes.move_checks import directory_notes, job_notes
 from manager.local_volumes.node_disks import NodeDisks
 from manager.local_volumes.prepared import Prepared, Progress
+from manager.local_volumes.startup import until_running
+from manager.orchestrator.dependencies import dependents
+from manager.specs.servers import is_server
 from manager.store.store import Store, Tx, View
 from manager.volume_rules.nodes import name_of
 
@@ -80,7 +83,7 @@ class ChangeRunner:
             yield Progress(error=describe(error))
             return
         try:
-            async with contextlib.aclosing(run.log.follow()) as reports:
+            async with contextlib.aclosing(self._reports(run)) as reports:
                 async for progress in reports:
                     yield progress
         finally:
@@ -90,7 +93,7 @@ class ChangeRunner:
     def repeated(self, command: str) -> AsyncGenerator[Progress, None] | None:
         """Return the progress of the change that `command` has started, if that still runs."""
         found = (run for run in self._runs.values() if run.prepared.command == command)
-        return next((run.log.follow() for run in found if not run.log.end), None)
+        return next((self._reports(run) for run in found if not run.log.end), None)
 
     def follow(self, name: str) -> AsyncGenerator[Progress, None]:
         """Return the progress of the running or last change of a volume or service.
@@ -98,8 +101,13 @@ class ChangeRunner:
         Raises NotFound.
         """
         if run := self._find(name):
-            return run.log.follow()
+            return self._reports(run)
         return replay(self._outcome(name))
+
+    def _reports(self, run: _Run) -> AsyncGenerator[Progress, None]:
+        if isinstance(run.prepared.change, changes.Move):
+            return until_running(run.log.follow(), run.prepared, self._store, self._clock)
+        return run.log.follow()
 
     async def cancel(self, name: str, id: str = "") -> str:
         """Give up the change of a volume or service, or acknowledge that it has failed.
@@ -208,14 +216,14 @@ class ChangeRunner:
         """Stop the services, and get the files ready. Return the change with its new state."""
         prepared, change = run.prepared, run.prepared.change
         try:
-            await self._store.update(partial(_hold, prepared))
+            later = await self._store.update(partial(_hold, prepared))
         except ShoalError as error:
             if not stored_changes.held_by(self._store.view(), change.id):
                 run.log.add(Progress(error=f"{describe(error)}. Nothing was {change.verb}"))
             return replace(change, error=describe(error))
         run.log.add(Progress(has_begun=True))
         loop = asyncio.get_running_loop()
-        working = loop.create_task(self._work(run, work), name="get files ready")
+        working = loop.create_task(self._work(run, work, later), name="get files ready")
         cancelled = loop.create_task(run.cancelled.wait(), name="wait for cancellation")
         try:
             await asyncio.wait((working, cancelled), return_when=asyncio.FIRST_COMPLETED)
@@ -234,8 +242,13 @@ class ChangeRunner:
             run.log.add(Progress(step=f"starting {prepared.stopped} on {where}"))
         return replace(change, state=PLACING)
 
-    async def _work(self, run: _Run, work: Callable[[], AsyncGenerator[Progress, None]]) -> None:
-        await self.wait_until(partial(_has_stopped, run.prepared))
+    async def _work(
+        self, run: _Run, work: Callable[[], AsyncGenerator[Progress, None]], later: set[str]
+    ) -> None:
+        if later:
+            await self.wait_until(partial(_has_stopped, run.prepared, later))
+            await self._store.update(partial(_stop, run.prepared, later))
+        await self.wait_until(partial(_has_stopped, run.prepared, set()))
         async with contextlib.aclosing(work()) as reports:
             async for progress in reports:
                 run.log.add(progress)
@@ -315,10 +328,21 @@ class ChangeRunner:
         return bool(error)
 
 
-def _hold(prepared: Prepared, tx: Tx) -> None:
-    stored_changes.hold(tx, prepared.services, prepared.change)
+def _hold(prepared: Prepared, tx: Tx) -> set[str]:
+    """Begin the change. Return the ids of the services that serve until the others have stopped."""
+    later = {user.id for user in prepared.users if is_server(user) or dependents(tx, user)}
+    if len(later) == len(prepared.users) or not isinstance(prepared.change, changes.Move):
+        later = set()
+    stored_changes.hold(tx, prepared.services, prepared.change, later)
     own_jobs.stop_backups(tx, prepared.users, f"the {prepared.title}")
     outcomes.forget(tx, prepared.change.names)
+    return later
+
+
+def _stop(prepared: Prepared, ids: set[str], tx: Tx) -> None:
+    for service in prepared.users:
+        if service.id in ids:
+            stored_changes.stop(tx, service, prepared.change)
 
 
 def _stored(view: View, id: str) -> Change | None:
@@ -326,8 +350,8 @@ def _stored(view: View, id: str) -> Change | None:
     return next((changes.read(stored) for stored in found if stored is not None), None)
 
 
-def _has_stopped(prepared: Prepared, view: View) -> bool:
-    """Whether all tasks that use the volumes have stopped.
+def _has_stopped(prepared: Prepared, later: set[str], view: View) -> bool:
+    """Whether all tasks that use the volumes have stopped, except those of the services `later`.
 
     Raises Conflict if the services no longer wait for the change, and Unavailable if its node was
     lost.
@@ -337,7 +361,8 @@ def _has_stopped(prepared: Prepared, view: View) -> bool:
     node = view.get(Node, change.needed_node)
     if node is None or node.status.state is NodeState.DOWN:
         raise Unavailable(f"node {change.needed_node} was lost")
-    return stored_changes.are_stopped(view, prepared.services, change)
+    due = (service for service in prepared.services if service.id not in later)
+    return stored_changes.are_stopped(view, due, change)
 
 
 def _tell_delay(run: _Run, change: Change) -> None:

@@ -4,7 +4,14 @@ from collections.abc import Callable
 
 from common.errors import Conflict
 from common.model.node import Node
-from common.protocol.local_volumes import LIST, LocalVolume, VolumeReply, VolumeRequest
+from common.protocol.local_volumes import (
+    LIST,
+    PULL,
+    ImagePull,
+    LocalVolume,
+    VolumeReply,
+    VolumeRequest,
+)
 from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.volume_rules.nodes import name_of
 
@@ -41,6 +48,11 @@ class NodeDisks:
             old_name=old_name,
         )
         return await self._requests.ask(node_id, request, progress)
+
+    async def pull(self, node_id: str, image: ImagePull, peer: str, address: str) -> None:
+        """Have a node pull and unpack `image`. The node `peer` at `address` may have its layers."""
+        request = VolumeRequest(request_id="", action=PULL, image=image, peer=peer, address=address)
+        await self._requests.ask(node_id, request, lambda _: None)
 
     async def look(self, node_id: str, volume: str) -> LocalVolume | None:
         """Return the node's description of `volume`, or None if it has no such volume."""

@@ -1,7 +1,7 @@
 """Stores the state of a change of volumes in its services, and stops their tasks. Does no I/O."""
 
 import datetime as dt
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 
 from msgspec.structs import replace
 
@@ -22,8 +22,10 @@ def state_holder(change: Change) -> Service:
     return holder_for(change.stored())
 
 
-def hold(tx: Tx, services: Iterable[Service], change: Change) -> None:
+def hold(tx: Tx, services: Iterable[Service], change: Change, later: Container[str] = ()) -> None:
     """Stop the tasks of `services` during `change`. New tasks have to wait.
+
+    `later` has the ids of the services whose tasks the caller will stop itself.
 
     Raises Conflict if a service was removed or has other volumes by now, or if the volume or a
     service already takes part in another move.
@@ -46,7 +48,8 @@ def hold(tx: Tx, services: Iterable[Service], change: Change) -> None:
         ):
             raise Conflict(f"service {service.spec.name} has changed meanwhile; try again")
         tx.put(replace(found, volume_move=change.stored()))
-        stop(tx, found, change)
+        if found.id not in later:
+            stop(tx, found, change)
 
 
 def _sources(service: Service) -> set[str]:
@@ -55,12 +58,12 @@ def _sources(service: Service) -> set[str]:
 
 def stop(tx: Tx, service: Service, change: Change) -> None:
     """Stop the tasks of `service` that `change` concerns."""
-    for task in _concerned(tx, service, change):
+    for task in concerned(tx, service, change):
         if task.desired_state.to_run:
             tx.put(replace(task, desired_state=TaskState.SHUTDOWN))
 
 
-def _concerned(view: View, service: Service, change: Change) -> list[Task]:
+def concerned(view: View, service: Service, change: Change) -> list[Task]:
     return [
         task
         for task in view.find(Task, service_id=service.id)
@@ -70,7 +73,7 @@ def _concerned(view: View, service: Service, change: Change) -> list[Task]:
 
 def are_stopped(view: View, services: Iterable[Service], change: Change) -> bool:
     """Whether no task that `change` concerns uses a node any more, except nodes that are down."""
-    tasks = [task for service in services for task in _concerned(view, service, change)]
+    tasks = [task for service in services for task in concerned(view, service, change)]
     if isinstance(change, Move):  # the old node offers no volume that a container runs with
         tasks += _stopping(view, change)
     return not any(uses_node(view, task) for task in tasks)

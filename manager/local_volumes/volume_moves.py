@@ -14,13 +14,14 @@ from msgspec.structs import replace
 
 from common.asyncio_tasks import cancel_and_wait
 from common.clock import Clock
-from common.errors import Conflict, Invalid, describe
+from common.errors import Conflict, Invalid, ShoalError, describe
 from common.ids import Ids
 from common.model.cluster import Cluster
 from common.model.node import Node, NodeState
 from common.model.service import MovedVolume, Service
 from common.model.volume import is_path
-from common.protocol.local_volumes import FETCH, LIST, OFFER, LocalVolume, VolumeReply
+from common.protocol.local_volumes import FETCH, LIST, OFFER, ImagePull, LocalVolume, VolumeReply
+from common.releases import is_older
 from manager.api.nodes import find_node
 from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.dry_run.planner import Planner
@@ -29,12 +30,14 @@ from manager.local_volumes.change_runner import ChangeRunner
 from manager.local_volumes.changes import Change, Move
 from manager.local_volumes.node_disks import NodeDisks
 from manager.local_volumes.prepared import Prepared, Progress
-from manager.specs.node_release import LOCAL_VOLUMES, check_managers, check_release
+from manager.specs import pull_credentials
+from manager.specs.node_release import EARLY_PULLS, LOCAL_VOLUMES, check_managers, check_release
 from manager.store import new_fields
 from manager.store.store import Store, View
 from manager.volume_rules import hazards, records
 from manager.volume_rules.earlier_homes import MOVED
 from manager.volume_rules.nodes import name_of
+from manager.volume_rules.users import is_active, stack_of
 
 # Maximum number of nodes that are asked at the same time whether they have a volume.
 ASK_AT_ONCE = 32
@@ -73,9 +76,29 @@ class VolumeMoves:
         self, volume: str, destination: str, source: str = "", *, background: bool
     ) -> AsyncGenerator[Progress, None]:
         """Return the progress of a new move, or of the same one if it runs. See `prepare`."""
-        return self.runner.repeated(_command(volume, destination, source)) or self.carry_out(
-            await self.prepare(volume, destination, source), background=background
-        )
+        if running := self.runner.repeated(_command(volume, destination, source)):
+            return running
+        planned = await self.prepare(volume, destination, source)
+
+        async def reports() -> AsyncGenerator[Progress, None]:
+            prepared, images = planned, _images(planned)
+            try:
+                for service, image in images.items():
+                    node = planned.destination
+                    yield Progress(step=f"getting the image of {service} on {name_of(node)}")
+                    peer = planned.source.id
+                    await self.disks.pull(node.id, image, peer, self._listener_of(peer))
+                if images:  # that may have taken minutes
+                    prepared = await self.prepare(volume, destination, source)
+                    yield Progress()  # ends the move here if its client has given up
+            except ShoalError as error:
+                yield Progress(error=f"{planned.with_names(describe(error))}. Nothing was moved")
+                return
+            async with contextlib.aclosing(self.carry_out(prepared, background=background)) as rest:
+                async for progress in rest:
+                    yield progress
+
+        return reports()
 
     def carry_out(
         self, prepared: Prepared, *, background: bool = False
@@ -240,6 +263,21 @@ class VolumeMoves:
             await fetching
         finally:
             await cancel_and_wait(fetching)
+
+
+def _images(prepared: Prepared) -> dict[str, ImagePull]:
+    """Return what the new node should pull before anything stops, by the name of the service."""
+    if is_older(prepared.destination.description.engine.engine_version, EARLY_PULLS):
+        return {}
+    return {
+        service.spec.name: ImagePull(
+            name=container.image,
+            auth=pull_credentials.found(service, service.spec.task_template),
+            stack=stack_of(service.spec),
+        )
+        for service in filter(is_active, prepared.users)
+        if (container := service.spec.task_template.container_spec) is not None
+    }
 
 
 def _command(volume: str, destination: str, source: str) -> str:

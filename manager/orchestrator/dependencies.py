@@ -122,6 +122,11 @@ def blockers(view: View, service: Service) -> list[Service]:
     return list(found.values())
 
 
+def dependents(view: View, service: Service) -> list[Service]:
+    """Return the services that depend directly on `service`."""
+    return [other for other in view.all(Service) if service.spec.name.lower() in names(other.spec)]
+
+
 def runs_to_completion(view: View, service: Service) -> bool:
     """Whether `service` is a job, or a command whose end others await, such as a migration."""
     if service.spec.mode.is_job:

@@ -123,7 +123,7 @@ def _last_replica(
             return frozenset()
         else:
             is_released = bool(task.waits_for) and not context.waits_for
-            is_needed = is_needed or is_released or _can_start(view, context.service, task)
+            is_needed = is_needed or is_released or can_start(view, context.service, task)
     if not is_needed:
         return frozenset()
     task_plan.wake(context.now + _RECHECK)
@@ -141,10 +141,10 @@ def _is_needed(
         return False
     if any(map(is_unassigned, successors)):
         task_plan.wake(context.now + _RECHECK)
-    return any(_can_start(view, context.service, one) for one in successors)
+    return any(can_start(view, context.service, one) for one in successors)
 
 
-def _can_start(view: View, service: Service, task: Task) -> bool:
+def can_start(view: View, service: Service, task: Task) -> bool:
     """Whether `task` is on its way, or waits for services that are."""
     if not task.waits_for:
         return not (is_unassigned(task) and task.status.err)
@@ -154,6 +154,6 @@ def _can_start(view: View, service: Service, task: Task) -> bool:
     ]
     # The list includes what these services wait for themselves.
     return bool(awaited) and all(
-        any(other.waits_for or _can_start(view, needed, other) for other in tasks)
+        any(other.waits_for or can_start(view, needed, other) for other in tasks)
         for needed, tasks in awaited
     )

@@ -272,8 +272,7 @@ def _close_surplus(context: ServiceContext, task_plan: TaskPlan) -> None:
         best = max(clean, key=lambda task: (task.status.state, task.created_at, task.id))
         yields = stop_first or _must_make_room(context, task_plan, best)
         replaces = best.status.state is TaskState.RUNNING or (
-            (stop_first or _must_make_room(context, task_plan, best))
-            and _is_prepared(context, best)
+            yields and _is_prepared(context, best)
         )
         for task in slot.active if replaces else clean:
             if task is not best:

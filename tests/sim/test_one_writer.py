@@ -240,6 +240,19 @@ async def test_start_first_and_running_containers_share_a_volume(world: World) -
     assert world.overlaps == [old.id, new.id]
 
 
+async def test_an_update_does_not_wait_for_a_sidecar_that_is_replaced_too(world: World) -> None:
+    web = await world.deploy("web")
+    cron = await world.deploy("cron", labels={"shoal.volumes": "shared"})
+    old_web, old_cron = await world.runs(web), await world.runs(cron)
+    await world.change(cron)
+    await asyncio.sleep(2)
+    world.home.engine.stop_s = 0.1
+    world.overlaps.clear()
+    await world.change(web)
+    await world.runs(web, but=old_web.id)
+    assert world.overlaps == [old_cron.id]
+
+
 async def test_a_lost_task_is_replaced_in_its_own_slot(world: World) -> None:
     """In a free slot with a lower number, its successor would not wait for it."""
     service = await world.deploy(replicas=2, labels={"shoal.volumes": "per-node"})

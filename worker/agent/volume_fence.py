@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 
 from common import volume_wait
 from common.model.task import Task
+from common.model.volume_sharing import may_overlap
 from worker.agent.executor import Executor
 from worker.agent.task_states import VolumeUser
 
@@ -39,11 +40,8 @@ class VolumeFence:
 
     def obstacle(self, task: Task) -> str:
         """Return why the created container of `task` must not start now, or ""."""
-        users = [
-            (user, self._assigned(user.task_id))
-            for user in self._executor.volume_users(task.id)
-            if user.live or user.task_id in self._starting
-        ]
+        every = [(one, self._assigned(one.task_id)) for one in self._executor.volume_users(task.id)]
+        users = [(one, other) for one, other in every if one.live or one.task_id in self._starting]
         # Only an update with start-first starts a task beside another one of its slot.
         start_first = any(
             other is not None
@@ -53,7 +51,12 @@ class VolumeFence:
         )
         for user, other in users:
             is_own = other is not None and other.service_id == task.service_id
-            if _is_leaving(user, other) and not (start_first and is_own):
+            if not _is_leaving(user, other) or (start_first and is_own):
+                continue
+            staying = (
+                t for u, t in every if t and u.volume == user.volume and not _is_leaving(u, t)
+            )
+            if other is None or not may_overlap(task, other, staying):
                 return volume_wait.reason(user.volume, user.name)
         return ""
 

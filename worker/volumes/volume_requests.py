@@ -22,6 +22,7 @@ from common.errors import Conflict, NotFound, NotSupported, ShoalError, describe
 from common.model.extension_labels import STACK
 from common.model.node import VolumeInventory
 from common.protocol.backups import BackupResult, BackupTask
+from common.protocol.layer_peers import ImagePeer
 from common.protocol.local_volumes import (
     BACKUPS,
     DISCARD,
@@ -32,9 +33,11 @@ from common.protocol.local_volumes import (
     OFFER,
     PLACE,
     PROGRESS_S,
+    PULL,
     REMOVE,
     SET_ASIDE,
     SWAP,
+    ImagePull,
     LocalVolume,
     VolumeMark,
     VolumeReply,
@@ -63,6 +66,7 @@ Send = Callable[[VolumeReply], Awaitable[None]]
 ContainersOf = Callable[[str], Iterable[str]]
 Release = Callable[[str], Awaitable[None]]
 Open = Callable[[str, str, str], AbstractAsyncContextManager[aiohttp.ClientResponse]]
+Pull = Callable[[ImagePull, ImagePeer], Coroutine[None, None, None]]
 DoBackupTask = Callable[[BackupTask, Callable[[int], None]], Awaitable[BackupResult]]
 
 _log = logging.getLogger(__name__)
@@ -79,6 +83,7 @@ class VolumeRequestHandler:
         open_volume: Open,
         release: Release | None = None,
         backups: DoBackupTask | None = None,
+        pull: Pull | None = None,
     ) -> None:
         """Prepare the handler.
 
@@ -88,6 +93,7 @@ class VolumeRequestHandler:
         """
         self._release = release
         self._backups = backups
+        self._pull = pull
         self._volumes = volumes
         self._containers_of = containers_of
         self._offers = offers
@@ -155,6 +161,9 @@ class VolumeRequestHandler:
             case action if action == FIND_PATHS:
                 found = await run_in_own_thread(partial(host_paths.find, request.paths))
                 return VolumeReply(request_id=request.request_id, is_done=True, paths=found)
+            case action if action == PULL and request.image and self._pull:
+                peer = ImagePeer(node_id=request.peer, address=request.address, has=True)
+                await _with_progress(self._pull(request.image, peer), request, send)
             case action if action == OFFER:
                 await self._offers.offer(request.move_id, self._find(request.name), request.peer)
             case action if action == FETCH:

@@ -11,6 +11,7 @@ from common.errors import Invalid
 from common.model.node import NodeDescription
 from common.model.task import Task, TaskState
 from common.model.task_template import context, expand_source
+from common.model.volume_sharing import may_overlap
 
 # A volume's name or a path of the node, and the slot within which it counts; "": the whole node.
 _Claim = tuple[str, str]
@@ -71,12 +72,13 @@ class VolumeFence:
     def _reasons(self, users: list[tuple[Task, tuple[_Claim, ...]]]) -> Iterator[tuple[Task, str]]:
         """Yield each task of a node, with the reason why it waits or with ""."""
         stopping: dict[_Claim, list[Task]] = {}
+        staying: dict[_Claim, list[Task]] = {}
         started: set[tuple[str, int]] = set()  # slots with a started task that stays
         for task, claims in users:
-            if not task.desired_state.to_run or self._is_removed(task.service_id):
-                for claim in claims:
-                    stopping.setdefault(claim, []).append(task)
-            elif task.status.state >= TaskState.STARTING:
+            stays = task.desired_state.to_run and not self._is_removed(task.service_id)
+            for claim in claims:
+                (staying if stays else stopping).setdefault(claim, []).append(task)
+            if stays and task.status.state >= TaskState.STARTING:
                 started.add((task.service_id, task.slot))
         for task, claims in users:
             # Only an update with start-first starts a task beside another one of its slot.
@@ -86,6 +88,7 @@ class VolumeFence:
                 for claim in claims
                 for old in stopping.get(claim, ())
                 if old is not task and not (start_first and old.service_id == task.service_id)
+                if not may_overlap(task, old, staying.get(claim, ()))
             )
             yield task, next(reasons, "") if _is_due(task) else ""
 

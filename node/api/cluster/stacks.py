@@ -104,6 +104,7 @@ class StackRoutes:
         # Some images are only known once their tasks have containers.
         names = [one.name for one in found.services if found.state != RUNNING]
         warnings = await image_volumes.after_start(self._daemon, names)
+        warnings += deployments.absence_warnings(names) if names else ()
         return json_response(to_builtins(found) | {"Warnings": warnings})
 
     async def start(self, request: web.Request) -> web.StreamResponse:

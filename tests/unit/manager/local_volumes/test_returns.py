@@ -227,7 +227,7 @@ async def test_a_refusal_names_the_lost_node_for_which_a_move_waits(
     async with contextlib.aclosing(
         await disks.moves.move("data", other(old), background=True)
     ) as steps:
-        await anext(steps)
+        await anext(step async for step in steps if step.has_begun)
     await disks.rest()
     await disks.node(lost, state=NodeState.DOWN)
 

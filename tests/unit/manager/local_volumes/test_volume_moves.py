@@ -25,6 +25,7 @@ from common.protocol.local_volumes import (
     FETCH,
     LIST,
     PLACE,
+    PULL,
     REMOVE,
     SET_ASIDE,
     SWAP,
@@ -41,7 +42,7 @@ from manager.specs.task_dirty import constraints
 from manager.store.store import View
 from manager.volume_rules import records
 from tests.support import build
-from tests.support.fake_agents import until
+from tests.support.fake_agents import image_of, running, until
 from tests.support.memory_proposer import LoopClock
 from tests.unit.manager.local_volumes.disks import Disks, other
 from tests.unit.manager.orchestrator.conftest import World
@@ -727,3 +728,40 @@ async def test_a_move_does_not_begin_if_its_service_has_got_another_volume(disks
     await disks.update(db, task={"container_spec": ContainerSpec(image="db:1", mounts=mounts)})
     assert "has changed meanwhile" in (await said_by(disks.moves.carry_out(prepared)))[-1]
     assert disks.where(db) == [home]
+
+
+@pytest.mark.parametrize("error", ["", "no such image"])
+async def test_the_image_is_pulled_while_the_service_runs(moving: Moving, error: str) -> None:
+    await moving.service(constraints=["node.hostname==n1"])
+    moving.volumes.add("n1")
+    moving.volumes.fails[PULL] = error
+    moving.world.agents.starts_s = 40
+    node = moving.world.store.view().get(Node, "n3")
+    description = replace(node.description, engine=EngineDescription(engine_version="0.5.0"))
+    await moving.world.put(replace(node, description=description))
+    said = [one async for one in await moving.moves.move("data", "n3", background=True)]
+    assert (moving.volumes.asked[0], moving.volumes.ran[0]) == (("n3", PULL), ["n1"])
+    assert said[-1].error == (error and f"{error}. Nothing was moved")
+    assert [task.node_id for task in running(moving.world.tasks())] == ["n1" if error else "n3"]
+
+
+async def test_a_move_fails_if_the_service_does_not_start_again(moving: Moving) -> None:
+    await moving.service(constraints=["node.hostname==n1"])
+    moving.volumes.add("n1")
+    moving.world.agents.fails[image_of(moving.world.tasks()[0])] = TaskState.FAILED
+    assert "is done, but db: a task failed" in (await moving.move())[-1]
+
+
+async def test_a_server_runs_until_its_sidecar_has_stopped(moving: Moving) -> None:
+    at = ["node.hostname==n1"]
+    db = await moving.service(constraints=at)
+    labels = {"shoal.volumes": "shared", "shoal.depends_on": "db"}
+    await moving.service("cron", constraints=at, labels=labels)
+    moving.volumes.add("n1")
+    moving.world.agents.stops_s = 10
+    steps = moving.moves.carry_out(await moving.moves.prepare("data", "n3"))
+    await anext(steps)
+    await asyncio.sleep(9)
+    assert [task.service_id for task in running(moving.world.tasks())] == [db.id]
+    assert [one async for one in steps][-1].is_done
+    assert moving.volumes.ran[:3] == [[], [], []]

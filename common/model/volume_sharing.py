@@ -1,0 +1,33 @@
+"""Decides whether a task may start while a task of another service still stops on its volume."""
+
+from collections.abc import Iterable
+
+from common.model import databases
+from common.model.task import ContainerSpec, Task
+
+
+def may_overlap(task: Task, stopping: Task, staying: Iterable[Task]) -> bool:
+    """Whether `stopping` is only being replaced, so that `task` runs beside its program anyway.
+
+    `staying` are the node's tasks that mount the volume and should run.
+    """
+    own, old = _container(task), _container(stopping)
+    if task.service_id == stopping.service_id:
+        return False
+    if databases.served_by(own) and databases.served_by(old):
+        return False
+    # If the program passes from one service to the other, it must not run twice.
+    return any(
+        _program(old) != _program(own) or _program(old) == _program(_container(successor))
+        for successor in staying
+        if (successor.service_id, successor.slot) == (stopping.service_id, stopping.slot)
+    )
+
+
+def _container(task: Task) -> ContainerSpec:
+    return task.spec.container_spec or ContainerSpec()
+
+
+def _program(container: ContainerSpec) -> tuple[str, ...]:
+    name = container.image.partition("@")[0].rpartition("/")[2].partition(":")[0]
+    return name, *container.command, *container.args
