@@ -8,10 +8,11 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from cli.project_paths.decisions import Decision, Local
+from cli.project_paths.decisions import Local
 from cli.project_paths.uses import is_settings_file
 from common.errors import Invalid
 from common.model.project_mounts import DEPTH_MAX, FILES_MAX, ProjectFile
+from common.model.stack_labels import Decision
 
 BYTES_MAX = 2 << 20  # of all mounted files; a request has 4 MiB, and base64 adds a third
 _VISITS_MAX = 10 * FILES_MAX

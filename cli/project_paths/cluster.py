@@ -14,6 +14,7 @@ from cli.project_paths.uses import Use, binds_of
 from common.compose.containers import Spec
 from common.model.extension_labels import STACK
 from common.model.host_paths import PATHS_MAX, NodePaths
+from common.model.stack_labels import paths_of
 
 
 def read_deployed(client: Client, stack: Spec, uses: Mapping[str, Sequence[Use]]) -> Deployed:
@@ -24,7 +25,7 @@ def read_deployed(client: Client, stack: Spec, uses: Mapping[str, Sequence[Use]]
     services = client.get("/services", filters={"label": [f"{STACK}={stack['Name']}"]})
     homes = if_found(lambda: client.get("/shoal/volume-homes")) or ()
     deployed = Deployed(
-        decisions=decisions.from_label(labels.get(decisions.LABEL, "{}")),
+        decisions=paths_of(labels),
         services=[service["Spec"] for service in services],
         homes={home["Volume"] for home in homes},
         is_old=not history.get("TakesProjectFiles"),

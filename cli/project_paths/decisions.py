@@ -11,7 +11,6 @@ import shlex
 from collections.abc import Collection, Mapping, Sequence
 from typing import Literal, NamedTuple
 
-import msgspec
 from msgspec.structs import replace
 
 from cli.project_paths.uses import Use, binds_of, is_named_like_file, parents_of
@@ -19,26 +18,14 @@ from common.compose.containers import Spec
 from common.compose.translations import container_of
 from common.errors import Invalid
 from common.model.host_paths import NodePaths
+from common.model.stack_labels import Decision
 
-LABEL = "shoal.paths"
 _NAME_MAX = 63
 # With other characters, two paths could get one name, or that of a copy which a move sets aside.
 _PLAIN = re.compile(r"\.(/(?!moved-to-|before-|restored-)[A-Za-z0-9_-]+)+")
 
 # What a checkout has at a path. A data file is empty, or a database. The console knows nothing.
 Local = Literal["missing", "directory", "file", "data file", "unknown"]
-
-
-class Decision(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What a path is: a copy for each task, a volume of the stack, or a bind mount."""
-
-    kind: Literal["copy", "volume", "bind"]
-    source: str = ""  # the volume's name, or the path on the nodes
-    subpath: str = ""
-    node: str = ""  # hostname of the only node that had the source
-    is_file: bool = False
-    choice: str = ""  # the last value of --path, if it was volume or copy
-    parts: int = 0  # number of secrets that have its files
 
 
 class Deployed(NamedTuple):
@@ -66,18 +53,6 @@ class Deployed(NamedTuple):
 
     def has_volume(self, name: str) -> bool:
         return name in self.homes
-
-
-def to_label(decisions: Mapping[str, Decision]) -> str:
-    return msgspec.json.encode(decisions, order="deterministic").decode()
-
-
-def from_label(text: str) -> dict[str, Decision]:
-    """Raises Invalid."""
-    try:
-        return msgspec.json.decode(text, type=dict[str, Decision])
-    except msgspec.DecodeError as error:
-        raise Invalid(f"the stack's label {LABEL}: {error}; use a newer shoal command") from error
 
 
 def unique_name(stack: str, path: str, end: str = "") -> str:

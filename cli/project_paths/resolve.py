@@ -12,7 +12,7 @@ from cli.daemon.client import Client
 from cli.project_paths import mounts
 from cli.project_paths.checkout import BYTES_MAX, Checkout, Files, TooLarge
 from cli.project_paths.cluster import read_deployed
-from cli.project_paths.decisions import LABEL, Decider, Decision, Deployed, Local, flag, to_label
+from cli.project_paths.decisions import Decider, Deployed, Local, flag
 from cli.project_paths.uses import (
     Use,
     binds_of,
@@ -27,6 +27,7 @@ from common.compose.translations import container_of
 from common.errors import Invalid
 from common.model import project_mounts
 from common.model.project_mounts import FILES_MAX, RELEASE, ProjectFile
+from common.model.stack_labels import PATHS, Decision, to_label
 
 _NAMES_SHOWN = 3
 
@@ -116,10 +117,14 @@ class _Paths:
                 is_here = self._project.is_on_disk and source.is_relative_to(self._project.root)
                 is_new = not (is_here and os.path.lexists(source))
                 mounts.create_on_first_start(service, mount, self._deployed, is_new=is_new)
-        # An old cluster leaves no choice, so nothing is decided yet.
-        if self._decisions and not self._deployed.is_old:
-            self._stack.setdefault("Labels", {})[LABEL] = to_label(self._decisions)
+        if stored := {path: one for path, one in self._decisions.items() if self._is_final(path)}:
+            self._stack.setdefault("Labels", {})[PATHS] = to_label(stored)
         return [self._outcome(path) for path in self._uses]
+
+    def _is_final(self, path: str) -> bool:
+        """A bind mount is decided only once the nodes could be asked, which takes an admin."""
+        known = self._deployed
+        return self._decisions[path].kind != "bind" or path in known.decisions or bool(known.nodes)
 
     def _add_inner_uses(self) -> None:
         written = [use for each in self._uses.values() for use in each if use.path in self._local]

@@ -18,9 +18,8 @@ from common.compose.problems import Problems
 from common.compose.project import Project
 from common.compose.section import Section
 from common.model import extension_labels
+from common.model.stack_labels import UNTRANSLATED
 
-# On a stack: the SERVICE.KEY that keep the earlier reading. Without this label, any may.
-UNTRANSLATED = "shoal.untranslated"
 _SHM = "/dev/shm"
 
 

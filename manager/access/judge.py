@@ -180,6 +180,8 @@ def _check_is_new_run(job: Service, new: Object | None, caller: Caller) -> None:
 
 
 def _check_content(references: References, old: Object | None, new: Object, caller: Caller) -> None:
+    if isinstance(new, Stack):
+        references.check_paths(old if isinstance(old, Stack) else None, new)
     if not isinstance(new, Service | Network | Secret | Config):
         return
     what, name = type(new).__name__.lower(), new.spec.name

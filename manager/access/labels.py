@@ -6,6 +6,7 @@ Other labels are the users' own, and mean nothing to the cluster.
 from collections.abc import Iterator, Mapping
 
 from common.model import extension_labels as labels
+from common.model import project_mounts, stack_labels
 
 _SETTINGS = frozenset({
     labels.DEPENDS_ON, labels.LOSS_GRACE, labels.AUTOSCALE, labels.AUTOSCALE_CPU,
@@ -23,6 +24,10 @@ OF_ADMINS = frozenset({
     labels.DEVICES, labels.PRIVILEGED, labels.PUBLISH_OVER, labels.ROUTE_TRUSTED, labels.UPGRADE,
     labels.BACKUP_OF, labels.VOLUME_ID,
 })  # fmt: skip
+# `stack deploy` writes these on stacks and containers.
+_GENERATED = frozenset(
+    {project_mounts.LABEL, stack_labels.PATHS, stack_labels.UNTRANSLATED, stack_labels.SOCKET_NODE}
+)
 
 WRITTEN = _SETTINGS | _COMMANDS
 _SHOWN = _SETTINGS | OF_ADMINS
@@ -30,7 +35,8 @@ _SHOWN = _SETTINGS | OF_ADMINS
 
 def closed(given: Mapping[str, str]) -> Iterator[str]:
     """Yield the names in `given` that `deploy` may not set."""
-    return (name[:80] for name in given if name.startswith(labels.PREFIX) and name not in WRITTEN)
+    ours = (name for name in given if name.startswith(labels.PREFIX))
+    return (name[:80] for name in ours if name not in WRITTEN and name not in _GENERATED)
 
 
 def shown(given: dict[str, str]) -> dict[str, str]:

@@ -19,6 +19,8 @@ from common.model.network import ON_EVERY_NODE, Network
 from common.model.node import Node, Role
 from common.model.secret import Config, Secret
 from common.model.service import Service, ServiceSpec
+from common.model.stack import Stack
+from common.model.stack_labels import paths_of
 from common.model.task import ContainerSpec, NetworkAttachmentConfig
 from common.model.volume import ClusterVolume, CopyState
 from common.releases import is_older
@@ -156,6 +158,18 @@ class References:
                 if {name, name.partition(".")[0]} & taken or self._is_foreign_name(name):
                     what = f"use the alias {alias[:80]}, which names a service outside of the stack"
                     raise refusal(self._caller, what)
+
+    def check_paths(self, old: Stack | None, new: Stack) -> None:
+        """An admin's next deployment mounts the sources that are stored for relative paths."""
+        before = paths_of(old.spec.labels) if old is not None else {}
+        known = {(path, one.kind, one.source) for path, one in before.items()}
+        for path, one in paths_of(new.spec.labels).items():
+            if (path, one.kind, one.source) in known:
+                continue
+            if one.kind == "bind":
+                raise refusal(self._caller, f"use a bind mount of {one.source[:80]}")
+            if one.kind == "volume":
+                self._check_volume(Mount(source=one.source), new.spec.name)
 
     def _check_volume(self, mount: Mount, stack: str) -> None:
         """A volume belongs to the stack in its label, which it gets from its first service."""

@@ -115,3 +115,14 @@ async def test_discover_sees_no_text_that_can_quote_a_command(api):
         status, text = await api.call("discover", "GET", path)
         assert (status, PASSWORD in text, "shoal.route" in text) == (200, False, True)
     assert json.loads(text)["Status"]["State"] == "running"
+
+
+@pytest.mark.parametrize(
+    ("kind", "source", "is_allowed"),
+    [("volume", "shop_new", True), ("volume", "blog_data", False), ("bind", "/srv", False)],
+)
+async def test_a_role_stores_only_paths_that_it_could_mount(api, kind, source, is_allowed):
+    given = {"shoal.paths": f'{{"./data": {{"kind": "{kind}", "source": "{source}"}}}}'}
+    body = {"Stack": stack("shop") | {"Labels": given}}
+    status, text = await api.call("deploy", "POST", "/shoal/stacks/shop/deployments", body)
+    assert status < 300 if is_allowed else (status == 403 and source in text), text

@@ -1,0 +1,37 @@
+"""The labels of a stack, in which `stack deploy` leaves its decisions for the next deployment."""
+
+from collections.abc import Mapping
+from typing import Literal
+
+import msgspec
+
+from common.errors import Invalid
+
+PATHS = "shoal.paths"  # a Decision for each relative path
+# On a stack: the SERVICE.KEY that keep the earlier reading. Without this label, any may.
+UNTRANSLATED = "shoal.untranslated"
+SOCKET_NODE = "shoal.docker_socket"  # the hostname that --docker-socket has named
+
+
+class Decision(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What a path is: a copy for each task, a volume of the stack, or a bind mount."""
+
+    kind: Literal["copy", "volume", "bind"]
+    source: str = ""  # the volume's name, or the path on the nodes
+    subpath: str = ""
+    node: str = ""  # hostname of the only node that had the source
+    is_file: bool = False
+    choice: str = ""  # the last value of --path, if it was volume or copy
+    parts: int = 0  # number of secrets that have its files
+
+
+def to_label(decisions: Mapping[str, Decision]) -> str:
+    return msgspec.json.encode(decisions, order="deterministic").decode()
+
+
+def paths_of(labels: Mapping[str, str]) -> dict[str, Decision]:
+    """Raises Invalid."""
+    try:
+        return msgspec.json.decode(labels.get(PATHS, "{}"), type=dict[str, Decision])
+    except (msgspec.DecodeError, RecursionError) as error:
+        raise Invalid(f"the stack's label {PATHS}: {error}; use a newer shoal command") from error
