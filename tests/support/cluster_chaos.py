@@ -183,7 +183,7 @@ class Workload:
                 machine.cut()
             case "silence":
                 machine.silence(True)
-                await asyncio.sleep(self.rng.uniform(0, 8))
+                await asyncio.sleep(self.rng.uniform(0, 20))
                 machine.silence(False)
             case "restart":
                 await machine.restart()

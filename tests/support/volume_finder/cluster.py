@@ -47,7 +47,8 @@ from tests.support.volume_finder.reports import Reports
 
 AGENT_S = 0.2  # until an agent acts on its assignments
 COPY_S = 2.0  # until a volume is copied
-DOWN_S = 8.0  # until the leader gives up a silent node
+DOWN_S = 8.0  # until a silent node is marked down
+GRACE = dt.timedelta(seconds=10)  # from then until its tasks are replaced
 # The deployer looks four times a second at a deployment that waits, which would cost most of the
 # run. So timers of loops fire late, as they may on a busy leader.
 TIMER_MIN_S = 4.0
@@ -207,7 +208,9 @@ class Cluster:
         await asyncio.sleep(DOWN_S)
         node = self.store.view().get(Node, node_id)
         if node and node.status.state is not NodeState.DOWN and not self._connected(node_id):
-            await self.store.update(lambda tx: node_status.set_down(tx, [node_id], tx.now))
+            await self.store.update(
+                lambda tx: node_status.set_down(tx, [node_id], tx.now, grace=GRACE)
+            )
 
     def _connected(self, node_id: str) -> Machine | None:
         return next((m for m in self.machines if m.is_connected and m.node_id == node_id), None)
