@@ -62,6 +62,6 @@ NODES = Group(
                    "off for services with volumes)."),
         label("--loss-grace", extension_labels.LOSS_GRACE, metavar="DURATION",
               help="Wait this long before replacing the tasks of a node that is down "
-                   "(default: 0s)."),
+                   "(default: 10s; 0s if it was shut down)."),
     ),
 )  # fmt: skip
