@@ -4,6 +4,8 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import Any
 
+from common.errors import Invalid
+from common.model import project_mounts
 from common.printable import printable
 
 SHOWN_MAX = 60  # maximum length of a value in characters
@@ -14,11 +16,34 @@ _DIGEST = re.compile(r"(@sha256:[0-9a-f]{12})[0-9a-f]{52}\Z")
 def _differences(old: Any, new: Any, name: str = "") -> Iterator[tuple[str, Any, Any]]:
     """Yield the name and both values of each field in which two JSON values differ."""
     if isinstance(old, dict) and isinstance(new, dict):
+        if name == "ContainerSpec":
+            (rest, before), (new_rest, after) = _split_paths(old), _split_paths(new)
+            if before != after:
+                old, new = rest, new_rest
+                yield from _differences(before, after)
         for key in sorted({*old, *new}):
             if (name, key) != ("ContainerSpec", "RestrictedImage"):  # it only follows the image
                 yield from _differences(old.get(key), new.get(key), key)
     elif old != new:
         yield name, old, new
+
+
+def _split_paths(container: dict[str, Any]) -> tuple[dict[str, Any], dict[str, list[Any]]]:
+    """Take the project mounts out of a container's spec, and name them as the compose file does."""
+    labels, secrets = dict(container.get("Labels") or {}), container.get("Secrets") or ()
+    try:
+        mounts = project_mounts.from_label(labels.pop(project_mounts.LABEL, "[]"))
+    except Invalid:
+        return container, {}
+    files = {(one.get("File") or {}).get("Name"): one for one in secrets}
+    others, paths = dict(files), dict[str, list[Any]]()
+    for mount in mounts:
+        own = paths.setdefault(f"path {printable(mount.source or mount.target)[:SHOWN_MAX]}", [])
+        own.append(mount)
+        for name in mount.secrets:
+            own.append(files.get(project_mounts.ARCHIVES + name))
+            others.pop(project_mounts.ARCHIVES + name, None)
+    return container | {"Labels": labels, "Secrets": list(others.values())}, paths
 
 
 def changed(old: Any, new: Any) -> Iterator[str]:

@@ -21,6 +21,7 @@ import msgspec
 
 from common.disk import mount_table, stored
 from common.errors import ShoalError
+from common.model import project_mounts
 from common.model.service import Service, ServiceSpec
 from common.model.task import Task, TaskSpec, TaskState, TaskStatus
 from common.wire import frames
@@ -315,6 +316,12 @@ INNER_PARSERS = {
     "stored_json": Parser(
         lambda data: stored.decode(data, Service),
         [stored.encode(SERVICE), msgspec.json.encode(SERVICE)], DAMAGED,
+    ),
+    "project_archive": Parser(
+        lambda data: project_mounts.unpack([data]), [pack([("a/b", b"1", 0o644), ("c", None, 0)])]
+    ),
+    "project_mounts": Parser(
+        project_mounts.from_label, ['[{"kind":"copy","target":"/a","secrets":["s"]}]']
     ),
     "pem_file": Parser(pem_files.decode, [PEM, pem_files.encode(PEM)], DAMAGED),
     "layer_size": Parser(layer_size.decode, [layer_size.encode(12)], (ValueError,)),
