@@ -56,7 +56,7 @@ def resolve(
     uses = find_uses(project, stack)
     choices = dict(_parse_flag(text, uses) for text in flags)
     binds = (mount for service in stack["Services"] for mount in binds_of(service))
-    if not uses and not any(map(mounts.may_be_created, binds)):
+    if not uses and all(mount.get("ReadOnly") for mount in binds):
         return []
     deployed = Deployed() if client is None else read_deployed(client, stack, uses)
     return _Paths(project, stack, uses, deployed, choices).resolve()

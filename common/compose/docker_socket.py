@@ -3,9 +3,8 @@
 from common.compose.containers import Spec
 from common.compose.translations import Deployed, container_of
 from common.model import extension_labels
+from common.model.stack_labels import ON_ONE_NODE
 from common.protocol.api_socket import DOCKER_SOCKETS, NODE_SOCKET
-
-ON_ONE_NODE = "shoal.docker_socket"  # on a stack that --docker-socket keeps on one node
 
 
 def socket_mounts(spec: Spec, sources: tuple[str, ...] = DOCKER_SOCKETS) -> list[Spec]:

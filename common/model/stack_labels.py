@@ -10,7 +10,7 @@ from common.errors import Invalid
 PATHS = "shoal.paths"  # a Decision for each relative path
 # On a stack: the SERVICE.KEY that keep the earlier reading. Without this label, any may.
 UNTRANSLATED = "shoal.untranslated"
-SOCKET_NODE = "shoal.docker_socket"  # the hostname that --docker-socket has named
+ON_ONE_NODE = "shoal.docker_socket"  # on a stack that --docker-socket keeps on one node
 
 
 class Decision(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -26,7 +26,7 @@ OF_ADMINS = frozenset({
 })  # fmt: skip
 # `stack deploy` writes these on stacks and containers.
 _GENERATED = frozenset(
-    {project_mounts.LABEL, stack_labels.PATHS, stack_labels.UNTRANSLATED, stack_labels.SOCKET_NODE}
+    {project_mounts.LABEL, stack_labels.PATHS, stack_labels.UNTRANSLATED, stack_labels.ON_ONE_NODE}
 )
 
 WRITTEN = _SETTINGS | _COMMANDS

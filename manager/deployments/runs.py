@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from common.errors import Conflict, NotSupported
-from common.model import databases, routes
+from common.model import databases, project_mounts, routes
 from common.model import extension_labels as labels
 from common.model.mounts import Mount
 from common.model.node import Node
@@ -125,6 +125,10 @@ def _named_as(service: Service, own: ContainerSpec) -> ContainerSpec:
 def _container(own: ContainerSpec, config: RunConfig) -> ContainerSpec:
     given = {line.partition("=")[0]: line.replace("{{", '{{"{{"}}') for line in config.env}
     kept = (line for line in own.env if line.partition("=")[0] not in given)
+    marks = {name: value for name, value in own.labels.items() if name == labels.STACK}
+    # As a new service, the job would create a directory of the node that has gone missing.
+    if mounts := [one for one in project_mounts.of(own) if one.kind != "host"]:
+        marks[project_mounts.LABEL] = project_mounts.to_label(mounts)
     return replace(
         own,
         command=config.entrypoint or own.command,
@@ -135,7 +139,7 @@ def _container(own: ContainerSpec, config: RunConfig) -> ContainerSpec:
         tty=config.tty,
         open_stdin=True,
         hostname="",  # with the host name db, `psql -h db` would connect to its own container
-        labels={name: value for name, value in own.labels.items() if name == labels.STACK},
+        labels=marks,
         healthcheck=HealthConfig(test=("NONE",)),
     )
 
