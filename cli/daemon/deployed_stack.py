@@ -12,6 +12,7 @@ from common.compose.project import Project
 from common.compose.translations import Deployed, translate
 from common.errors import Invalid
 from common.model.extension_labels import STACK
+from common.model.stack_labels import ON_ONE_NODE
 
 
 def read_deployed(client: Client, name: str) -> Deployed:
@@ -33,9 +34,7 @@ def complete(stack: Spec, project: Project, deployed: Deployed, socket_node: str
     if socket_node and not users:
         raise CliError("--docker-socket: no service mounts /var/run/docker.sock; leave it out")
     if users:
-        where = (
-            "; the stack runs on one node" if docker_socket.ON_ONE_NODE in stack["Labels"] else ""
-        )
+        where = "; the stack runs on one node" if ON_ONE_NODE in stack["Labels"] else ""
         rights = "root on its node, and on a manager, root on the whole cluster"
         project.problems.note((), f"{', '.join(users)}: Docker's socket means {rights}{where}")
 

@@ -17,6 +17,7 @@ from common.compose.names import implied_aliases
 from common.compose.problems import Problems
 from common.compose.project import Project
 from common.compose.section import Section
+from common.errors import Invalid
 from common.model import extension_labels
 from common.model.stack_labels import UNTRANSLATED
 
@@ -174,10 +175,26 @@ def _add_aliases(spec: Spec, service: _Service) -> None:
             network["Aliases"] = list(dict.fromkeys([*network["Aliases"], *service.aliases]))
 
 
+def _escape_foreign_templates(spec: Spec, _: _Service) -> None:
+    """Pass on the application's own templates in variables, such as FORMAT={{ title }}."""
+    lines = container_of(spec).get("Env") or []
+    for index, line in enumerate(lines):
+        name, _sign, value = line.partition("=")
+        if "{{" in value and not re.search(r"\.(Service|Task|Node)\b", value):
+            from common.model import task_template  # imported here, as it takes long
+
+            try:
+                with task_template.within(task_template.SERVICE):
+                    task_template.check(value)
+            except Invalid:
+                lines[index] = f"{name}=" + value.replace("{{", '{{"{{"}}')
+
+
 _RULES: dict[str, Callable[[Spec, _Service], None]] = {
     "shm_size": _mount_shared_memory,
     "entrypoint": _clear_entrypoint,
     "restart": _allow_completion,
     "volumes": _name_anonymous_volumes,
     "hostname": _add_aliases,
+    "environment": _escape_foreign_templates,
 }

@@ -9,7 +9,8 @@ from common.errors import Invalid
 
 PATHS = "shoal.paths"  # a Decision for each relative path
 # On a stack: the SERVICE.KEY that keep the earlier reading. Without this label, any may.
-UNTRANSLATED = "shoal.untranslated"
+# Managers of 0.4.0 get it too, and refuse the role deploy any unknown label with the prefix shoal.
+UNTRANSLATED = "x-shoal.untranslated"
 ON_ONE_NODE = "shoal.docker_socket"  # on a stack that --docker-socket keeps on one node
 
 

@@ -35,8 +35,10 @@ _TRIALS_MAX = 20  # for the ports, networks, secrets or configs of one service
 _ERRORS_MAX = 50
 
 
-def list_refusals(store: Store, api: Api, asked: DeploymentRequest, now: dt.datetime) -> list[str]:
-    """Return the errors of a deployment whose images are not built or looked up yet."""
+def list_refusals(
+    store: Store, api: Api, asked: DeploymentRequest, now: dt.datetime
+) -> tuple[ShoalError | None, list[str]]:
+    """Return the first error of a deployment, and the texts of all. Its images need not exist."""
     with acting_as(None):
         view = store.view()
     spec, prune = asked.stack, asked.prune
@@ -50,10 +52,9 @@ def list_refusals(store: Store, api: Api, asked: DeploymentRequest, now: dt.date
     except ShoalError as error:
         others = _of_parts(_copy(view, now), api.stacks, spec, prune=prune)
         # A part's error may be the same one with a remedy.
-        return (
-            others if any(text.startswith(str(error)) for text in others) else [str(error), *others]
-        )
-    return []
+        is_listed = any(text.startswith(str(error)) for text in others)
+        return error, others if is_listed else [str(error), *others]
+    return None, []
 
 
 def _with_deployed_images(view: View, stack: StackSpec) -> StackSpec:

@@ -7,7 +7,8 @@ import asyncio
 import contextlib
 
 from common.apart import calculate
-from common.errors import Invalid, ShoalError
+from common.audit_trail import current_trail
+from common.errors import Forbidden, Hidden, Invalid, ShoalError
 from common.model.caller import acting_as, restricted_caller
 from common.model.deployment import DeploymentRequest
 from common.model.node import Node
@@ -40,9 +41,11 @@ async def check(daemon: Backend, asked: DeploymentRequest) -> preflight.Findings
     """Like `examine`, but also with each error for which the request would be refused."""
     manager = leading_manager(daemon)
     api, now = manager.api, daemon.clock.now()
-    errors = await api.stacks.calculated(
+    first, errors = await api.stacks.calculated(
         asked.stack, lambda _: list_refusals(manager.store, api, asked, now)
     )
+    if isinstance(first, Forbidden | Hidden):  # the client will not send the real request
+        current_trail().refusal = first
     for spec in asked.stack.services:
         await asyncio.sleep(0)  # a stack can have thousands of services
         try:

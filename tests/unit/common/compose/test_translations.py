@@ -7,6 +7,7 @@ import pytest
 from common.compose import docker_socket, stack
 from common.compose.translations import Deployed, container_of, translate
 from common.errors import Invalid
+from common.model import task_template
 
 # Keys of a service, each with a text in its translated spec
 KEYS = {
@@ -125,6 +126,14 @@ def test_bridges_and_names_with_dots(directory):
 
 def test_network_host_publishes_no_ports(service):
     assert service("network_mode: host\nports: [80]") == service("network_mode: host")
+
+
+@pytest.mark.parametrize("text", ["{{ year }}/{{ title }}", "{{.Name}}", "a{{b", "{{{x}}}"])
+def test_the_templates_of_an_application_reach_it(deploy, text):
+    found = deploy(a=f"environment: ['A={text}', 'B={{{{.Task.Slot}}}}']")
+    names = task_template.Context({".Task.Slot": "1"}, {})
+    lines = container_of(found.services["s_a"])["Env"]
+    assert [task_template.expand(line, names) for line in lines] == [f"A={text}", "B=1"]
 
 
 def test_a_quota_is_a_limit_of_cpus(service):

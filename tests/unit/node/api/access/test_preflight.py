@@ -3,6 +3,7 @@
 import itertools
 import json
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -90,8 +91,11 @@ async def test_a_risk_is_named_once(api, keys, words):
 
 
 async def test_the_role_deploy_learns_all_that_it_may_not_use_but_no_path(api):
+    audited = []
+    api.daemon.swarm.member = SimpleNamespace(audit=SimpleNamespace(add=audited.append))
     body = request("cap_add: [NET_ADMIN], volumes: ['/srv/gone:/a']", "ports: ['53:53']")
     _, text = await api.call(
         "deploy", "POST", f"{PATH}?dryRun=1&checkOnly=1", body, stacks=("app",)
     )
     assert ["needs the role admin" in one for one in json.loads(text)["Problems"]] == [True] * 3
+    assert len(audited) == 1
