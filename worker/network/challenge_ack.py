@@ -12,8 +12,7 @@ from collections.abc import Sequence
 
 from worker.network.netlink.conntrack import Connection
 
-# Unlike a bare SYN, this passes the client's NAT, and opens no connection in our own conntrack.
-_SYN_ACK = 0x12
+_SYN, _RST, _ACK = 0x02, 0x04, 0x10
 _HOPS = 64
 _SEND_S = 0.1
 
@@ -36,16 +35,28 @@ def _send(family: int, connections: Sequence[Connection]) -> None:
         for one in connections:
             client = socket.inet_ntop(family, one.client)
             try:
-                sock.sendto(_packet(one), (client, 0))
+                for packet in _packets(one):
+                    sock.sendto(packet, (client, 0))
             except TimeoutError:
                 raise  # the others would wait, too
             except OSError as error:
                 log.debug("cannot reach the client %s: %s", client, error)
 
 
-def _packet(one: Connection) -> bytes:
+def _packets(one: Connection) -> list[bytes]:
+    if one.is_established:
+        # Unlike a bare SYN, this passes the client's NAT, and opens no connection in our conntrack.
+        return [_packet(one, _SYN | _ACK, 0)]
+    if one.is_redirected:
+        return []  # the client's next SYN reaches another task
+    # Its next SYN would be refused, but perhaps only in a minute. It takes our SYN for a
+    # simultaneous open, and so expects the sequence number of our reset.
+    return [_packet(one, _SYN, 0), _packet(one, _RST, 1)]
+
+
+def _packet(one: Connection, flags: int, sequence: int) -> bytes:
     addresses, tcp = one.server + one.client, socket.IPPROTO_TCP
-    head = one.server_port + one.client_port + struct.pack("!8xBB2x", 5 << 4, _SYN_ACK)
+    head = one.server_port + one.client_port + struct.pack("!I4xBB2x", sequence, 5 << 4, flags)
     size = len(head) + 4
     checksum = -(int.from_bytes(addresses + head, "big") + tcp + size) % 0xFFFF
     if len(one.client) == 4:  # the kernel fills in the length and checksum of this header

@@ -197,6 +197,19 @@ def idle(address: str, port: int) -> None:
             say(f"!{type(error).__name__}")
 
 
+def dial(address: str, port: int) -> None:
+    """Begin to connect, and print the error that ends the attempt."""
+    with socket.socket() as sock:
+        sock.setblocking(False)
+        sock.connect_ex((address, port))
+        say("begun")
+        sock.settimeout(30)
+        try:
+            sock.recv(1024)
+        except OSError as error:
+            say(f"!{type(error).__name__}")
+
+
 def ask_from_one_port(port: int, kind: str, addresses: list[str]) -> list[list[str]]:
     """Connect to all addresses from one source port, and return the answer of each one."""
     sort = socket.SOCK_STREAM if kind == "tcp" else socket.SOCK_DGRAM
@@ -275,6 +288,8 @@ def main(words: list[str]) -> None:
             say(json.dumps(ask_from_one_port(int(port), kind, addresses)))
         case ["keep", address, port, kind]:
             keep(address, int(port), kind)
+        case ["dial", address, port]:
+            dial(address, int(port))
         case ["idle", address, port]:
             idle(address, int(port))
         case ["resolve", name, kind, how]:

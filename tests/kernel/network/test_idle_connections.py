@@ -53,6 +53,12 @@ async def test_idle_connections_to_a_removed_task_are_reset(
         assert b"web.10" in await clients[way].stdout.readline()
     sh("ip", "-n", f"{lab.prefix}-sw", "link", "set", "pm2", "down")
     await web.add(near, "10.0.1.11")
+    dial = enter(inside, "dial", TASK, "80")
+    clients["dial"] = await asyncio.create_subprocess_exec(*dial, stdout=asyncio.subprocess.PIPE)
+    await clients["dial"].stdout.readline()
+    # As if it had waited for long: it sends no further SYN that could be refused.
+    rule = "chain out { type filter hook output priority raw; tcp dport 80 tcp flags == syn drop; }"
+    sh("nsenter", f"--net={inside}", "nft", f"table ip lossy {{ {rule}; }}")
     await lab.remove(web.replicas[0].endpoint, web.replicas[0].backend)
     ends = {way: (await client.communicate())[0] for way, client in clients.items()}
     assert [way for way, end in ends.items() if b"ConnectionResetError" not in end] == []

@@ -35,7 +35,8 @@ _MARK = 8
 _TUPLE_IP, _TUPLE_PROTO, _TUPLE_ZONE = 1, 2, 3
 _IPV4_SOURCE, _IPV6_SOURCE = 1, 3
 _IPV4_DESTINATION, _IPV6_DESTINATION = 2, 4
-_PROTOINFO, _PROTOINFO_TCP, _TCP_STATE, _ESTABLISHED = 4, 1, 1, 3
+_PROTOINFO, _PROTOINFO_TCP, _TCP_STATE = 4, 1, 1
+_SYN_SENT, _ESTABLISHED = u8(1), u8(3)
 _PROTO_NUMBER, _PROTO_SOURCE_PORT = 1, 2
 _PROTO_DESTINATION_PORT = 3
 _STATUS, _SOURCE_TRANSLATED, _TRANSLATED = 3, 1 << 4, 3 << 4
@@ -54,6 +55,7 @@ class Connection(NamedTuple):
     server: bytes
     server_port: bytes
     is_redirected: bool
+    is_established: bool  # False: the client still waits for the answer to its SYN
 
 
 def forget(backend: str, protocol: int = 0) -> Message:
@@ -110,7 +112,7 @@ def forget_many(channel: Channel, gone: Collection[str], idle: Collection[str]) 
         requests = [forget(at, UDP) for at in ipv4 if at not in gone]
         for request in (forget(at) for at in ipv4 if at in gone):
             if listed := _listed(channel, request):
-                unclosed += _established(listed)
+                unclosed += _unclosed(listed)
                 requests.append(request)
         carry_out(channel, requests)
         if len(ipv4) == len(every):
@@ -122,17 +124,18 @@ def forget_many(channel: Channel, gone: Collection[str], idle: Collection[str]) 
     flows = (flow for flow in _all(channel, family) if mentions(flow.body))
     stale = [flow for flow in flows if _is_stale(flow, ended, resting)]
     channel.send([_delete_one(flow) for flow in stale], {errno.ENOENT})
-    return unclosed + _established(stale)
+    return unclosed + _unclosed(stale)
 
 
 @reader
-def _established(flows: Iterable[Message]) -> list[Connection]:
-    state, found = attributes({_TCP_STATE: u8(_ESTABLISHED)}), []
+def _unclosed(flows: Iterable[Message]) -> list[Connection]:
+    opening, opened = (attributes({_TCP_STATE: state}) for state in (_SYN_SENT, _ESTABLISHED))
+    found = []
     # Most connections are closed. This finds them faster than `parse`.
-    for flow in (flow for flow in flows if state in flow.body):
+    for flow in (flow for flow in flows if opened in flow.body or opening in flow.body):
         values = parse(flow.body, 4)
         tcp = parse(parse(values.get(_PROTOINFO, b"")).get(_PROTOINFO_TCP, b""))
-        if tcp.get(_TCP_STATE) == u8(_ESTABLISHED):
+        if tcp.get(_TCP_STATE) in (_SYN_SENT, _ESTABLISHED):
             original = parse(values[_TUPLE_ORIG])
             ip, ports = parse(original[_TUPLE_IP]), parse(original[_TUPLE_PROTO])
             server = ip.get(_IPV4_DESTINATION) or ip[_IPV6_DESTINATION]
@@ -143,6 +146,7 @@ def _established(flows: Iterable[Message]) -> list[Connection]:
                     server=server,
                     server_port=ports[_PROTO_DESTINATION_PORT],
                     is_redirected=server != _backend_of(flow),
+                    is_established=tcp[_TCP_STATE] == _ESTABLISHED,
                 )
             )
     return found

@@ -580,3 +580,20 @@ def test_peers_have_further_addresses_only_if_all_nodes_can_read_them(
         observe(assignments, of_release(2, release))
         items = connect(assignments, 3).items.values()
         assert [item.ipv4 for item in items if isinstance(item, Peer) and item.ipv4] == wanted
+
+
+def test_a_container_on_a_silent_node_keeps_its_name_until_another_one_has_it() -> None:
+    assignments, mirror = Assignments(), Mirror()
+    near, far = build.node("node-1"), build.node("node-2")
+    far = replace(far, status=NodeStatus(state=NodeState.DOWN, awaited_until=far.created_at))
+    old, client, new = (
+        build.attachment(n, node=on.id, address=f"10.0.0.{n}/24", mac=f"02:00:00:00:00:0{n}")
+        for n, on in enumerate((far, near, near), 1)
+    )
+    mirror.take(assignments.connect(near.id))
+    steps = ((near, far, old, client), True), ((replace(new, name=old.name),), False)
+    for objects, is_active in steps:
+        for one in objects:
+            assignments.observe(one, removed=False)
+        mirror.take(assignments.flush().increments[near.id])
+        assert mirror.items["endpoint", old.network_id, old.id].active is is_active

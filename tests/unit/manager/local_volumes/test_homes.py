@@ -689,3 +689,14 @@ async def test_no_mark_hides_a_loss_that_is_being_stored(disks: Disks) -> None:
         del disks.marks[home]["data"]  # an empty volume has taken its place
         disks.reports.take(home, disks.report(home))
     assert store.view().get(VolumeRecord, "data").on(home).is_lost
+
+
+async def test_why_offers_no_other_files_while_a_node_reaches_the_home(disks: Disks) -> None:
+    db = await disks.create()
+    [home] = disks.where(db)
+    await disks.node(home, state=DOWN)
+    assert "start empty" in disks.why(db)
+    node = disks.world.store.view().get(Node, home)
+    await disks.world.put(replace(node, status=replace(node.status, reached_by=other(home))))
+    assert "repair the network" in disks.why(db)
+    assert "shoal volume" not in disks.why(db)
