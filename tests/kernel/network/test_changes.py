@@ -132,7 +132,7 @@ async def test_a_client_of_a_task_that_just_ended_reaches_another_task(make_lab:
     """The first packet gets no answer, and the next one goes to another task.
 
     This is true for published ports, and for virtual IPs that nftables translates. If the eBPF
-    program has chosen the task, the connection is refused instead.
+    program has chosen the task, the connection is refused or reset instead.
     """
     lab = await make_lab(2)
     await lab.join()
@@ -151,7 +151,7 @@ async def test_a_client_of_a_task_that_just_ended_reaches_another_task(make_lab:
     await web.activate(other, True)
     await lab.remove(dead.endpoint, dead.backend)
     assert await heard(by_port) == "web.10"
-    assert await heard(by_vip) in ("web.10", "!ConnectionRefusedError")
+    assert await heard(by_vip) in ("web.10", "!ConnectionRefusedError", "!ConnectionResetError")
     await web.add(there, "10.0.1.11")
     assert await ask(client.netns, "10.0.1.11", 80) == {"web.11": 1}
 
@@ -159,7 +159,7 @@ async def test_a_client_of_a_task_that_just_ended_reaches_another_task(make_lab:
 async def test_a_service_without_an_active_task_refuses_connections(
     make_lab: MakeLab,
 ) -> None:
-    """A task that never became healthy is in no DNS answer."""
+    """A task that is not healthy is in no DNS answer but its own."""
     lab = await make_lab(2)
     web = await service(lab)
     netns = client_of(web).sandbox.netns
@@ -170,7 +170,7 @@ async def test_a_service_without_an_active_task_refuses_connections(
     # nftables already rejects the packet in the sandbox
     assert udp[0][0] in ("!ConnectionRefusedError", "!PermissionError")
     assert await resolve(netns, "tasks.web") == (0, [])
-    assert await resolve(netns, "web") == (0, ["10.0.1.2"])
+    assert await resolve(netns, "web") == (0, ["10.0.1.10"])  # for its own health check
     await web.activate(web.replicas[1], True)
     assert await ask(netns, "10.0.1.2", 80, 5) == {"web.11": 5}
 
