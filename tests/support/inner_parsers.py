@@ -88,6 +88,8 @@ def _flow(flow: Message) -> None:
         conntrack._is_stale(flow, (), [IP])
     with contextlib.suppress(*NETLINK):
         conntrack._is_astray(flow, {53: [(IP, 54)]})
+    with contextlib.suppress(*NETLINK):
+        conntrack._unclosed([flow])
     conntrack.unzoned(_kernel(flow), socket.AF_INET)
 
 
