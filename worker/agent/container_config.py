@@ -163,7 +163,7 @@ def _host(
         init=spec.init,
         sysctls=spec.sysctls or None,
         ulimits=spec.ulimits or None,
-        oom_score_adj=spec.oom_score_adj,
+        oom_score_adj=spec.oom_score_adj or _default_oom_score(task, spec, limits, reserved),
         log_config=_log_config(task),
         memory=limits.memory_bytes,
         memory_swap=_memory_and_swap(resources),
@@ -173,6 +173,17 @@ def _host(
         nano_cpus=limits.nano_cpus,
         pids_limit=limits.pids or None,
     )
+
+
+def _default_oom_score(task: Task, spec: ContainerSpec, *resources: Resources) -> int:
+    """Return the adjustment with which a leaking task is killed before a larger database.
+
+    300 counts like 30 % of the node's memory. With much more, a leak in a task with a volume would
+    get all small tasks killed first.
+    """
+    has_data = any(mount.type != "tmpfs" and not mount.read_only for mount in spec.mounts)
+    is_sized = any(one.memory_bytes for one in resources)
+    return 0 if has_data or is_sized or routes.is_proxy(task) else 300
 
 
 def _memory_and_swap(resources: ResourceRequirements) -> int:

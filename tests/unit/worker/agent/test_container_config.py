@@ -87,6 +87,16 @@ def test_devices_and_privileged_mode_need_service_rights_on_the_node() -> None:
     ]
 
 
+def test_tasks_without_data_or_a_memory_size_are_killed_first() -> None:
+    def score(**fields) -> int:
+        return plan_container(**fields).body.host_config.oom_score_adj
+
+    assert score() == score(mounts=(replace(mount("data"), read_only=True),)) > 0
+    assert (score(mounts=(mount("data"),)), score(oom_score_adj=-5)) == (0, -5)
+    reserved = build.task(spec=build.task_spec(memory=1 << 30))
+    assert plan(reserved, NODE).body.host_config.oom_score_adj == 0
+
+
 def test_the_error_names_an_unknown_placeholder() -> None:
     with pytest.raises(Invalid, match=r"\.Task\.Color"):
         plan_container(env=("A={{.Task.Color}}",))
