@@ -12,6 +12,7 @@ from common.model.extension_labels import BACKUP_OF, STACK
 from common.model.mounts import Mount
 
 SECOND = 1_000_000_000  # one second in nanoseconds, the unit of durations in Docker's JSON
+RESTART_DELAY_NS = 5 * SECOND  # the default of `RestartPolicy.delay`
 
 
 class TaskState(enum.Enum):
@@ -343,7 +344,7 @@ class VolumeAttachment(Model, frozen=True, kw_only=True):
 class Task(Object, frozen=True, kw_only=True):
     """One attempt to run one slot of a service on one node.
 
-    A task is never restarted. If needed, a new task replaces it.
+    Managers never restart a task. If needed, a new task replaces it.
     """
 
     name: str = ""  # such as "web.3.<task id>", the name in DNS and in `container ls`

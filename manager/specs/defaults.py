@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from common.model import extension_labels, routes
 from common.model.service import EndpointSpec, Service, ServiceSpec, UpdateConfig
 from common.model.task import (
+    RESTART_DELAY_NS,
     SECOND,
     Placement,
     PortConfig,
@@ -24,7 +25,6 @@ from common.model.task import (
 )
 
 STOP_GRACE_NS = 10 * SECOND
-RESTART_DELAY_NS = 5 * SECOND
 MONITOR_NS = 5 * SECOND
 SCHEDULED_RESTARTS = 2  # how often a failed task of a scheduled job is tried again in one run
 

@@ -76,6 +76,26 @@ def client(lab: Cluster) -> Iterator[Client]:
     lab.wait_ready(2)
 
 
+def test_crashed_tasks_and_proxies_are_restarted(lab: Cluster, client: Client) -> None:
+    manager, worker = lab.machines
+    ids = shoal(worker, "ps", "-q").split()
+    pids = {worker.api.get(f"/containers/{id}/json")["State"]["Pid"] for id in ids}
+    worker.exec("kill", "-KILL", *map(str, pids))
+    wait_until(lambda: pids.isdisjoint(worker.processes), "they have ended", 30)
+    wait_until(lambda: client.get("near.test").status == 200, "the route answers", 60)
+    wait_until(lambda: answering(client, "both.test") == {"m1", "m2"}, "both answer", 60)
+    wget = "timeout", "30", "busybox", "wget", "-Y", "off", "-qO-", f"http://{manager.ip}:8080"
+    assert lab.switch.run(wget).stdout.startswith("m2")
+    manager.start_daemon()
+
+    def known_pids() -> set[int]:
+        found = (task["Status"].get("ContainerStatus", {}) for task in manager.api.get("/tasks"))
+        return {one.get("PID") for one in found if one.get("ContainerID", "")[:12] in ids}
+
+    wait_until(lambda: pids.isdisjoint(known_pids()), "the leader has the news", 60)
+    assert set(shoal(worker, "ps", "-q").split()) == set(ids)
+
+
 def test_requests_and_websockets_outlast_a_short_outage(lab: Cluster, client: Client) -> None:
     manager, worker = lab.machines
     with (

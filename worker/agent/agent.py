@@ -173,7 +173,14 @@ class Agent:
         self._silent: set[str] = set()  # managers from which the last attempt got no answer
         self._moved = asyncio.Event()  # set if this node's address has changed since the last hello
         self._backoff = retries(host.rng)
-        self._tasks = NodeTasks(executor, host.task_db, host.clock, host.boot_id, starts=0)
+        self._tasks = NodeTasks(
+            executor,
+            host.task_db,
+            host.clock,
+            host.boot_id,
+            starts=0,
+            has_leader=lambda: self._has_session,
+        )
         self.unfinished_tasks = self._tasks.unfinished
         self._described = NodeDescription()
         self._manager = ""

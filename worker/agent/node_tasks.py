@@ -38,7 +38,14 @@ class NodeTasks:
     """The tasks of this node."""
 
     def __init__(
-        self, executor: Executor, task_db: Path, clock: Clock, boot_id: str, starts: int
+        self,
+        executor: Executor,
+        task_db: Path,
+        clock: Clock,
+        boot_id: str,
+        starts: int,
+        *,
+        has_leader: Callable[[], bool] = lambda: True,
     ) -> None:
         """Prepare to run tasks; `begin` starts this.
 
@@ -48,11 +55,13 @@ class NodeTasks:
         - `starts`: how many containers can be created or started at the same time; 0: twice the
           number of CPUs. Containers with different volume drivers are counted separately. If a
           start takes more than `WORK_S` seconds, it does not count any more: a plugin may hang.
+        - `has_leader`: whether the node has a session. If not, it restarts ended tasks itself.
         """
         self.reporter = Reporter()
         self._executor = executor
         self._database = TaskDatabase(task_db)
         self._clock = clock
+        self._has_leader = has_leader
         self._boot_id = boot_id
         self._starts_max = starts or 2 * (os.cpu_count() or 1)
         # Limits for simultaneous starts, by the volume drivers that the tasks use.
@@ -186,6 +195,7 @@ class NodeTasks:
             fence=self._fence,
             boot_id=self._boot_id,
             revive=revive,
+            has_leader=self._has_leader,
         )
         self._task_managers[task.id] = task_manager
         self._run_in_order(task.id, task_manager.run)

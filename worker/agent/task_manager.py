@@ -22,8 +22,9 @@ from common.errors import PortTaken, ShoalError, Unavailable, describe
 from common.model import port_wait
 from common.model.task import ContainerStatus, Task, TaskState, TaskStatus
 from common.protocol.timing import retries
-from common.waiting import wait_set
+from common.waiting import at_most, wait_set
 from worker.agent.executor import Executor
+from worker.agent.local_restart import restart_delay_s
 from worker.agent.task_states import ObservedContainer, Step, ending, moved, next_step
 from worker.agent.timing import HANGS_S, poll, poll_s
 from worker.agent.volume_fence import VolumeFence
@@ -55,6 +56,7 @@ class TaskManager:
         fence: VolumeFence,
         boot_id: str = "",
         revive: bool = False,
+        has_leader: Callable[[], bool] = lambda: True,
     ) -> None:
         """Prepare to run `task`, whose last reported state was `status`.
 
@@ -64,6 +66,8 @@ class TaskManager:
 
         `boot_id` is the machine's current boot id. With `revive`, the machine has rebooted since
         `status` was reported. A different boot id in `status` means the same.
+
+        While `has_leader` returns False, a task that ends is restarted here (`local_restart.py`).
         """
         self.task = task
         self.status = status
@@ -74,9 +78,11 @@ class TaskManager:
         self._may_start = may_start
         self._fence = fence
         self._boot_id = boot_id
-        # Whether the machine has rebooted since the container ran. The container is then started
-        # again.
+        # Whether the machine has rebooted since the container ran, or the task restarts without a
+        # leader. The container is then started again.
         self._revive = revive or status.boot_id not in ("", boot_id)
+        self._has_leader = has_leader
+        self._restarts: list[float] = []  # times of the restarts that count for `max_attempts`
         self._removed = False
         self._is_released = False
         self._kept_files = status.kept_files
@@ -164,6 +170,8 @@ class TaskManager:
             case Step.REPORT_RUNNING:
                 assert seen is not None
                 await self._report_running(seen)
+            case Step.WAIT if seen is not None and (delay_s := self._restart_delay_s()):
+                await self._restart_without_leader(seen, delay_s)
             case Step.WATCH | Step.WAIT if seen is not None:
                 if self.status.state is TaskState.READY:
                     self._report_wait(self.task.waits_for, seen)  # the leader holds the task back
@@ -187,6 +195,24 @@ class TaskManager:
                 self._set_state(TaskState.FAILED, "", None, "task: the container has vanished")
             case Step.REMOVE:
                 await self._executor.remove(self.task.id)
+
+    def _restart_delay_s(self) -> float | None:
+        now = asyncio.get_running_loop().time()
+        return restart_delay_s(self.task, self.status.state, [now - at for at in self._restarts])
+
+    async def _restart_without_leader(self, seen: ObservedContainer, delay_s: float) -> None:
+        """Wait for `delay_s`. If there is no leader then, take back the task's end."""
+        async with at_most(delay_s):
+            await self._unless(self._news, self._executor.changed(self.task.id, seen))
+            return
+        if self._has_leader() or self._news.is_set():
+            return
+        reason = self.status.err or "it has exited"
+        log.warning("restarting task %s without a leader: %s", self.task.name, reason)
+        if (policy := self.task.spec.restart_policy) and (limit := policy.max_attempts):
+            self._restarts = [*self._restarts, asyncio.get_running_loop().time()][-limit:]
+        self._revive, self._is_released, self._listen_since = True, False, None
+        self._set_state(TaskState.STARTING, "starting", seen)
 
     async def _prepare(self) -> None:
         self._set_state(TaskState.PREPARING, "preparing", None)

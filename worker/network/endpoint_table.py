@@ -273,6 +273,11 @@ class Table:
     def is_backend(self, task_id: str) -> bool:
         return ("ingress", task_id) in self._items
 
+    def backend_address(self, task_id: str) -> str:
+        """Return the address to which published ports lead for the task, or ""."""
+        item = self._items.get(("ingress", task_id))
+        return item.address if isinstance(item, IngressBackend) else ""
+
     def peers(self) -> Collection[Peer]:
         return self._peers.values()
 

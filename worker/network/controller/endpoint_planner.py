@@ -6,16 +6,17 @@ because the managers choose them.
 
 import re
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from ipaddress import IPv4Address, IPv4Interface, IPv6Interface, ip_address
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from common.docker.driver_opts import ENDPOINT_SYSCTLS
-from common.errors import Invalid, NotFound, ShoalError, Unavailable
+from common.errors import Forbidden, Invalid, NotFound, ShoalError, Unavailable
 from worker.network.dns import resolv_conf
 from worker.network.endpoint_table import Table
-from worker.network.ipam import Ipam, derived_mac
+from worker.network.ipam import Address, Ipam, derived_mac
 from worker.network.local import api_view
 from worker.network.local.networks import LocalNetworks
 from worker.network.local.spec import BRIDGE, HOST_ADDRESS, IPVLAN
@@ -131,7 +132,7 @@ class Planner:
             for network_id, item in wanted.items():
                 if network_id not in kept:
                     name = _free_name([*kept.values(), *made])
-                    endpoint = self._new_endpoint(name, network_id, item)
+                    endpoint = self._new_endpoint(spec, name, network_id, item)
                     more = item.link_local if item is not None else ()
                     made.append(replace(endpoint, link_local=tuple(f"{each}/16" for each in more)))
             endpoints = {endpoint.network_id: endpoint for endpoint in (*kept.values(), *made)}
@@ -254,10 +255,23 @@ class Planner:
         network = self._here.get(network_id)
         return "" if network.internal or not network.subnet6 else network.subnet6.gateway
 
-    def _new_endpoint(self, name: str, network_id: str, item: Attachment | None) -> Endpoint:
+    def _take_node_address(self, spec: SandboxSpec) -> Address:
+        """Reserve an address on the node's bridge.
+
+        A task that starts again gets its last one, because only a leader could announce another.
+        """
+        task_id = spec.name.rpartition(".")[2]  # see `Task.name`
+        if last := self._table.backend_address(task_id):
+            with suppress(Invalid, Forbidden):
+                return self.node.claim(IPv4Address(last))
+        return self.node.take()
+
+    def _new_endpoint(
+        self, spec: SandboxSpec, name: str, network_id: str, item: Attachment | None
+    ) -> Endpoint:
         if not network_id:
             mac = _wanted_mac(item)
-            address = self.node.take()
+            address = self._take_node_address(spec)
             return Endpoint(
                 name=name,
                 near=self._near_name(),

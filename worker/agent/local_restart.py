@@ -1,0 +1,31 @@
+"""Decides whether a node restarts an ended task itself, for want of a leader. Does no I/O.
+
+The same container starts again, so the cluster is as if it had never ended. If the leader has
+replaced the task meanwhile, it is stopped like any other task of a node that returns.
+"""
+
+from collections.abc import Sequence
+
+from common.model.task import RESTART_DELAY_NS, SECOND, RestartPolicy, Task, TaskState
+
+DELAY_MIN_S = 3.0  # an election takes less, and then the leader decides
+
+
+def restart_delay_s(task: Task, state: TaskState, ages_s: Sequence[float]) -> float | None:
+    """Return how long after its end in `state` the task may restart, or None if it must not.
+
+    `ages_s` says how long ago this node has restarted it before.
+    """
+    if task.desired_state is not TaskState.RUNNING or task.status.state.has_ended:
+        return None
+    # The leader may have given the job's work, or the cluster volume, to another node.
+    if task.job_iteration is not None or task.volumes:
+        return None
+    policy = task.spec.restart_policy or RestartPolicy()
+    conditions = {TaskState.FAILED: ("any", "on-failure"), TaskState.COMPLETE: ("any",)}
+    if (policy.condition or "any") not in conditions.get(state, ()):
+        return None
+    attempts = sum(not policy.window or age_s * SECOND <= policy.window for age_s in ages_s)
+    if policy.max_attempts and attempts >= policy.max_attempts:
+        return None
+    return max((RESTART_DELAY_NS if policy.delay is None else policy.delay) / SECOND, DELAY_MIN_S)
