@@ -3,6 +3,7 @@
 Nothing is remembered between runs: each step looks at what is there, so a second run goes on.
 """
 
+import contextlib
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -14,6 +15,7 @@ from cli.host_check.rules import AT_BOOT, KEEPS_OUT
 from cli.machines import addresses, cluster, package_file, prepare
 from cli.machines.login import Login
 from cli.machines.network import SshNetwork
+from cli.machines.next_steps import next_steps
 from cli.machines.refusals import (
     cluster_refusals,
     name_refusals,
@@ -242,6 +244,16 @@ class Adding:
                     f"warning: another node is called {name}, too; if its machine is gone, "
                     f"remove it: shoal node rm {id}"
                 )
+        self._advise(ids)
+
+    def _advise(self, ids: Sequence[str]) -> None:
+        machines = zip(ids, self._machines, strict=True)
+        added = {id: one.login.name for id, one in machines if not one.survey.node_id}
+        hosts: set[str] = set()
+        with contextlib.suppress(CliError):  # releases before 0.3.0 have no routes
+            hosts = {route["Host"] for route in self._manager.get("/shoal/routes")}
+        for line in next_steps(cluster.nodes(self._manager), added, hosts):
+            self._say(line)
 
     def _install(self, machine: Machine) -> None:
         found = machine.survey
