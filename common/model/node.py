@@ -116,6 +116,7 @@ class NodeChecks(Model, frozen=True, kw_only=True):
 
     mtu: int = 0  # that of the node's interface, or its setting
     lost: tuple[LostPath, ...] = ()
+    lossy: tuple[str, ...] = ()  # ids of the nodes that answer only some of its probes
     clock_s: int = 0  # seconds that its clock is ahead of the leader's; 0 if they about agree
     conntrack_full: int = 0  # the size of its conntrack table if that is nearly full, else 0
 

@@ -3,6 +3,7 @@
 import msgspec
 
 SENDERS_MAX = 3  # maximum number of addresses in `PathReport.refused`
+SAMPLES = 20  # number of small probes that measure the packet loss to a node
 
 
 class PathCheck(msgspec.Struct, frozen=True, kw_only=True, tag="path-check"):
@@ -24,6 +25,7 @@ class PathReport(msgspec.Struct, frozen=True, kw_only=True, tag="path-report"):
     probes: bool = False  # whether the node has sent the probes, and answers those of others
     # Node index -> largest size that got an answer, or 0. Nodes that answered in full are left out.
     lost: dict[int, int] = {}
+    dropped: dict[int, int] = {}  # node index -> number of `SAMPLES` without an answer, if any
     heard: tuple[int, ...] = ()  # those of `lost` whose own probes have arrived lately
     refused: tuple[str, ...] = ()  # sources of overlay packets that the node has dropped lately
     conntrack_full: int = 0  # the size of the conntrack table if it is full or nearly so, else 0

@@ -21,6 +21,7 @@ class ManagerInfo(msgspec.Struct, frozen=True):
     leader: bool
     reachability: str
     votes: bool = True
+    disk_hangs: bool = False  # if so, it is "unreachable"
 
 
 Managers = Callable[[], Sequence[ManagerInfo]]
@@ -47,6 +48,7 @@ def managers_of(status: RaftStatus) -> list[ManagerInfo]:
             leader=member.id == status.leader_id,
             reachability=reach.get(member.id, "unknown"),
             votes=not member.learner,
+            disk_hangs=any(one.disk_hangs for one in status.followers if one.id == member.id),
         )
         for member in status.members
     ]

@@ -53,6 +53,7 @@ def findings(view: View, nodes: Sequence[Node]) -> Iterator[Finding]:
     """Yield what is wrong between the nodes that are ready."""
     ready = sorted((node for node in nodes if node.status.state is NodeState.READY), key=_name)
     yield from _lost(view, _pairs(ready))
+    yield from _lossy(ready)
     yield from _conntrack(ready)
     yield from _clocks(ready)
     yield from _releases(ready)
@@ -155,6 +156,24 @@ def _narrow(pairs: Sequence[_Pair], port: int) -> Finding:
         _some([f"{pair.path.largest} bytes pass {pair}, but not the full size" for pair in pairs]),
         f"add mtu = {size} to {_SETTINGS} on {where} and run there: " + _RESTART,
     )
+
+
+def _lossy(nodes: Sequence[Node]) -> Iterator[Finding]:
+    places = {node.id: _place(node) for node in nodes}
+    if pairs := {
+        " and ".join(sorted((places[node.id], places[id])))
+        for node in nodes
+        for id in (node.checks.lossy if node.checks else ())
+        if id in places
+    }:
+        yield Finding(
+            "warning",
+            NETWORK,
+            "there is packet loss between some nodes, so requests may be slow",
+            _some([f"some packets are lost between {pair}" for pair in sorted(pairs)]),
+            "see whether their links are saturated, or tell your provider. To find the place, run "
+            "there: " + program("mtr", "--report", "ADDRESS"),
+        )
 
 
 def _conntrack(nodes: Sequence[Node]) -> Iterator[Finding]:

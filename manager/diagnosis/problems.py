@@ -22,6 +22,7 @@ from manager.diagnosis import (
     label_advice,
     outage,
     path_problems,
+    redundancy,
     update_advice,
     volume_problems,
 )
@@ -97,7 +98,7 @@ def in_order(problems: Sequence[Problem]) -> list[Problem]:
 
 
 def manager_problems(managers: Sequence[ManagerInfo], nodes: Iterable[Node]) -> Iterator[Problem]:
-    """Yield a problem if no manager leads, or if some managers with a vote are unreachable.
+    """Yield a problem if no manager leads, some with a vote are unreachable, or they are too few.
 
     Its severity is "error" if the cluster cannot be changed now, or could not be changed after the
     loss of one more manager.
@@ -128,15 +129,29 @@ def manager_problems(managers: Sequence[ManagerInfo], nodes: Iterable[Node]) -> 
         )
         return
     if not lost:
+        if found := redundancy.too_few_managers(len(managers), known):
+            text, advice = found
+            yield Problem(
+                severity="warning",
+                kind="cluster",
+                name="managers",
+                text=text,
+                reasons=advice.reasons,
+                remedy=advice.remedy,
+            )
         return
     spare = len(voters) - len(lost) - quorum
     effect = "" if spare > 0 else "; if one more is lost, nothing in the cluster can be changed"
     if spare < 0:
         effect = "; nothing in the cluster can be changed"
     full = [_name(node) for node in known if _name(node) in lost and _is_paused(node)]
-    silent = [name for name in lost if name not in full]
+    hung = [names.get(one.node_id, one.node_id) for one in voters if one.disk_hangs]
+    silent = [name for name in lost if name not in (*full, *hung)]
     reasons = [f"{name} has no space for its Raft log" for name in full]
     ways = [f"free space on {listed(full)}"] if full else []
+    if hung:
+        reasons += (f"{name} answers, but its disk hangs or is too slow" for name in hung)
+        ways.append(f"check the disk and the kernel's log of {listed(hung)}")
     if silent:
         reasons.append(f"no contact with {', '.join(silent)}")
         ways.append(f"start {listed(silent)}")
@@ -342,6 +357,8 @@ def _of_service(
     elif state and not explained and (stuck := update_advice.stuck(survey, service, tasks)):
         what = "rollback" if state.state == "rollback_started" else "update"
         yield _advised(service, f"its {what} waits", stuck, state.started_at)
+    elif crowded := redundancy.replicas_on_one_node(survey, service, tasks):
+        yield _advised(service, *crowded, severity="warning")
 
 
 def _abandoned(view: View, service: Service, tasks: Sequence[Task]) -> int:

@@ -14,6 +14,7 @@ from manager.diagnosis.advice import listed
 from manager.scheduler.filters import Filter, Need, filters
 from manager.scheduler.nodeinfo import NodeInfo
 from manager.scheduler.nodeset import NodeSet
+from manager.scheduler.rebalance import moves
 from manager.specs.cluster_volumes import mounts
 from manager.specs.task_dirty import constraints
 from manager.store.view import View
@@ -134,6 +135,12 @@ class Survey:
         nodes.put_task(old)
         nodes.volumes.put_task(old)
         return any(not refusal.failed for refusal in found)
+
+    def can_spread(self, tasks: Sequence[Task]) -> bool:
+        """Whether a rebalance would move one of `tasks`, the running tasks of a service."""
+        if tasks:
+            self.refusals(msgspec.structs.replace(tasks[0], node_id=""))  # reads the records
+        return bool(moves(self._nodes, tasks, 1))
 
     def _record(self, index: str, id: str) -> None:
         if f"{index}/{id}" not in self._read:

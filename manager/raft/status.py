@@ -14,6 +14,7 @@ class FollowerStatus(msgspec.Struct, frozen=True):
     match: int  # index of the last entry that the follower certainly has
     mode: str  # probe, replicate or snapshot (see progress.py)
     recently_active: bool
+    disk_hangs: bool = False  # it answers heartbeats, but stores nothing
 
 
 class RaftStatus(msgspec.Struct, frozen=True):
@@ -76,6 +77,12 @@ def _followers(raft: Raft) -> tuple[FollowerStatus, ...]:
     if leadership is None:
         return ()
     return tuple(
-        FollowerStatus(member, progress.match, progress.mode.value, leadership.is_healthy(member))
+        FollowerStatus(
+            member,
+            progress.match,
+            progress.mode.value,
+            leadership.is_healthy(member),
+            disk_hangs=leadership.is_active(member) and not leadership.is_healthy(member),
+        )
         for member, progress in leadership.progress.items()
     )

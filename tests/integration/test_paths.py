@@ -101,6 +101,17 @@ def restart(machine: Machine) -> None:
     machine.start_daemon()
 
 
+def test_packet_loss_is_a_warning(lab: Cluster) -> None:
+    lab.machines[1].lose_packets(5)
+    try:
+        found = problem(lab, "packet loss")
+    finally:
+        lab.machines[1].heal()
+    assert found["Severity"] == "warning"
+    assert all(machine.ip in found["Reasons"][0] for machine in lab.machines)
+    all_is_well(lab)
+
+
 def test_a_closed_port_is_named_with_both_nodes(lab: Cluster) -> None:
     chain = "chain c { type filter hook forward priority 0; udp dport 4789 drop; }"
     lab.switch.run(["nft", f"table bridge provider {{ {chain}; }}"])

@@ -18,7 +18,7 @@ from common.clock import Clock
 from common.errors import ShoalError
 from common.model.node import LostPath, Node, NodeChecks, NodeState
 from common.protocol import validate
-from common.protocol.path_checks import PathCheck, PathReport
+from common.protocol.path_checks import SAMPLES, PathCheck, PathReport
 from common.protocol.timing import ANSWER_S, WORK_S
 from common.releases import is_older
 from manager.store.store import Store, Tx
@@ -31,6 +31,7 @@ SUSPECT_SHARE = 0.2  # while a loss is not confirmed yet, the next check follows
 NEW_PEERS = 2  # number of peers that are chosen at random for each check
 LOST_MAX = 3  # maximum number of lost paths that a node tries again, and that are stored for it
 MISSES = 3  # a path counts as lost after this many checks in a row
+LOSS_CHECKS = 5  # a path is lossy once `MISSES` of so many checks lost packets, and until none did
 CLOCK_S = 5  # clocks may differ by less than this many seconds
 
 
@@ -61,6 +62,8 @@ class _Session:
     reports: int = 0
     last: PathReport | None = None
     misses: dict[str, _Miss] = field(default_factory=dict)
+    # Node id -> for each of the last checks, whether it lost some packets
+    losses: dict[str, tuple[bool, ...]] = field(default_factory=dict)
     answer: asyncio.Future[PathReport] | None = None
     number: int = 0
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)  # one request at a time
@@ -155,7 +158,7 @@ class PathChecks:
             return
         known = node.checks or NodeChecks()
         was_lost = [path.node_id for path in known.lost]
-        peers = self._peers(node_id, [*was_lost, *session.misses])
+        peers = self._peers(node_id, [*was_lost, *session.misses, *session.losses])
         asked = self._clock.now().timestamp()
         report = await self._ask(session, peers)
         answered = self._clock.now().timestamp()
@@ -179,9 +182,13 @@ class PathChecks:
         tried = {id for id, peer in peers.values() if self._sessions.get(id) is peer}
         untried = (path for path in known.lost if path.node_id not in tried)
         lost += (path for path in untried if self._may_be_up(path.node_id))
+        dropped = {id: report.dropped.get(index, 0) for index, (id, _) in peers.items()}
+        session.losses = _add_losses(session.losses, dropped)
+        lossy = (id for id, n in session.losses.items() if sum(n) >= MISSES or id in known.lossy)
         found = NodeChecks(
             mtu=report.mtu or known.mtu,
             lost=tuple(sorted(lost[:LOST_MAX], key=lambda path: path.node_id)),
+            lossy=tuple(sorted(lossy)),
             clock_s=clock_offset(asked, report, answered, known.clock_s),
             conntrack_full=report.conntrack_full,
         )
@@ -227,6 +234,17 @@ def _missed(before: _Miss | None, peer: _Session) -> _Miss:
     if peer.reports == before.reports:
         return before
     return _Miss(peer, peer.reports, before.count + 1)
+
+
+def _add_losses(
+    before: Mapping[str, tuple[bool, ...]], dropped: Mapping[str, int]
+) -> dict[str, tuple[bool, ...]]:
+    """Return `_Session.losses` after a check. A peer that has answered no sample was just busy."""
+    every = {
+        id: (*before.get(id, ()), 0 < count < SAMPLES)[-LOSS_CHECKS:]
+        for id, count in dropped.items()
+    }
+    return dict([item for item in every.items() if any(item[1])][:LOST_MAX])
 
 
 def _store(tx: Tx, node_id: str, checks: NodeChecks) -> None:

@@ -311,8 +311,11 @@ class NetworkController:
             log.info("cannot check the paths to other nodes: %s", error)
             return PathReport(number=check.number, began=began, ended=began)
         lost = await self._paths.lost(check)
+        dropped = await self._paths.count_dropped([at for at in check.peers if at not in lost])
         ended = self._clock.now().timestamp()
-        return replace(report, lost=lost, heard=self._paths.heard(lost), ended=ended)
+        return replace(
+            report, lost=lost, dropped=dropped, heard=self._paths.heard(lost), ended=ended
+        )
 
     async def forget_stale_flows(self) -> None:
         """Make conntrack forget stale connections now. Otherwise, that happens in a moment."""

@@ -2,7 +2,7 @@
 
 import logging
 import random
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from common.protocol.path_checks import SENDERS_MAX, PathCheck, PathReport
 from worker.network.conntrack_room import ConntrackRoom
@@ -57,6 +57,10 @@ class PathChecker:
     async def lost(self, check: PathCheck) -> dict[int, int]:
         """Send the probes, and return `PathReport.lost`."""
         return await self._probes.lost(check.peers) if self._probes is not None else {}
+
+    async def count_dropped(self, indexes: Sequence[int]) -> dict[int, int]:
+        """Send the samples, and return `PathReport.dropped`."""
+        return await self._probes.count_dropped(indexes) if self._probes is not None else {}
 
     def heard(self, indexes: Iterable[int]) -> tuple[int, ...]:
         """Return `PathReport.heard`."""

@@ -11,8 +11,10 @@ import math
 import random
 import socket
 import struct
-from collections.abc import Iterable
+from collections import Counter
+from collections.abc import Iterable, Sequence
 
+from common.protocol.path_checks import SAMPLES
 from common.waiting import at_most
 from worker.network.controller.attached_networks import VXLAN_OVERHEAD
 from worker.network.ingress.nat_table import mac_key
@@ -25,6 +27,8 @@ _WAIT_S = 0.5  # for the answers of one attempt
 _HEARD_S = 10.0  # a node counts as heard for this many seconds after its probe
 # Sizes that are tried after a full-size probe was lost: the MTUs of usual links and tunnels.
 _SIZES = (9000, 8000, 1500, 1492, 1480, 1460, 1450, 1420, 1400, 1390, 1350, 1280, 1200, 1000, 576)
+_SAMPLED_MAX = 5  # nodes at a time; more answers might overflow the socket's buffer
+_SAMPLE_BYTES = 128
 _AT_ONCE = 32  # maximum number of frames that are read before the event loop does other work
 
 
@@ -69,6 +73,21 @@ class Probes:
         async with asyncio.TaskGroup() as group:
             tasks = {index: group.create_task(self._largest(index, full)) for index in indexes}
         return {index: task.result() for index, task in tasks.items() if task.result() < full}
+
+    async def count_dropped(self, indexes: Sequence[int]) -> dict[int, int]:
+        """Measure the packet loss to the first of these nodes. Return `PathReport.dropped`."""
+        sent = {self._rng.getrandbits(64): at for at in [*indexes[:_SAMPLED_MAX]] * SAMPLES}
+        try:
+            for number, index in sent.items():
+                self._waiting[number] = 0, asyncio.Event()
+                self._send(mac_key(index), _PROBE, number, _SAMPLE_BYTES)
+            async with at_most(_WAIT_S):
+                for number in sent:
+                    await self._waiting[number][1].wait()
+            return dict(Counter(at for number, at in sent.items() if not self._waiting[number][0]))
+        finally:
+            for number in sent:
+                self._waiting.pop(number, None)
 
     def has_heard(self, index: int) -> bool:
         """Whether a probe of this node has arrived lately. If so, its packets get here."""

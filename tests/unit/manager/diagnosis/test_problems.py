@@ -194,6 +194,26 @@ async def test_a_full_disk_is_an_error_that_is_repeated_when_its_node_is_down():
     assert "its last warning: a disk is full, that of /" in down.reasons
 
 
+@pytest.mark.parametrize(
+    ("managers", "workers", "remedy"),
+    [(1, 1, ""), (1, 3, "promote w0 w1"), (2, 0, "add --manager HOST"), (2, 2, "promote w0"),
+     (3, 2, "")],
+)  # fmt: skip
+def test_too_few_managers_are_a_warning(managers, workers, remedy):
+    infos = [ManagerInfo(f"m{n}", f"r{n}", "", n == 0, "reachable") for n in range(managers)]
+    found = manager_problems(infos, [build.node(f"w{n}") for n in range(workers)])
+    shown = [(one.severity, one.remedy.partition("shoal node ")[2]) for one in found]
+    assert shown == [("warning", remedy)] * bool(remedy)
+
+
+def test_a_manager_with_a_hung_disk_is_not_to_be_started():
+    managers = [ManagerInfo(id, id, "", id == "m1", "reachable") for id in ("m1", "m3")]
+    hung = ManagerInfo("m2", "m2", "", False, "unreachable", disk_hangs=True)
+    [problem] = manager_problems([*managers, hung], [])
+    assert problem.reasons == ("m2 answers, but its disk hangs or is too slow",)
+    assert "start" not in problem.remedy
+
+
 def test_a_cluster_without_a_leader_has_a_problem():
     """Without a leader, no manager knows which managers are reachable."""
     managers = [

@@ -509,6 +509,29 @@ async def test_a_service_that_a_long_diagnosis_leaves_out_gets_its_advice_by_nam
     assert "--reserve-cpu 4" in problem["Remedy"]
 
 
+@pytest.mark.parametrize(
+    ("flags", "warns"),
+    [
+        ("", True),
+        ("--mount type=bind,source=/etc/web,target=/etc/web,readonly", True),
+        ("--mount type=bind,source=/srv,target=/srv", False),
+        (DATA, False),
+        (ON_M1, False),
+        ("--label shoal.strategy=pack", False),
+    ],
+)
+async def test_replicas_on_one_node_are_a_warning_if_they_can_be_spread(cluster, flags, warns):
+    await cluster.run(*(f"node update --availability pause {name}" for name in ("m2", "m3")))
+    await cluster.run(f"{WEB} --replicas 2 {flags} web:1")
+    assert "all its replicas" not in str(await cluster.problems("web"))
+    await cluster.run("node activate m2", "why --check")
+    if warns:
+        [problem] = await cluster.problems("web")
+        assert problem["Text"] == "all its replicas run on m1"
+        await cluster.run(problem["Remedy"].partition("shoal ")[2] + " --detach")
+    assert "all its replicas" not in str(await cluster.problems("web"))
+
+
 async def test_why_takes_a_service_a_stack_or_a_node(cluster):
     stack = "--label com.docker.stack.namespace=shop"
     await cluster.run(

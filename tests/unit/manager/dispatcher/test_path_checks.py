@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from common.model.node import EngineDescription, Node, NodeChecks
-from common.protocol.path_checks import PathCheck, PathReport
+from common.protocol.path_checks import SAMPLES, PathCheck, PathReport
 from manager.dispatcher.requests import path_checks
 from manager.dispatcher.requests.path_checks import PathChecks, clock_offset
 from tests.support import build
@@ -95,6 +95,20 @@ async def test_a_blocked_node_is_found_within_a_minute_and_forgotten_when_it_ans
     world.blocked = set()
     await asyncio.sleep(13)
     assert world.lost() == set()
+
+
+@pytest.mark.parametrize(
+    ("dropped", "seconds", "lossy"), [(2, 40, ("n2",)), (2, 15, ()), (SAMPLES, 40, ())]
+)
+async def test_only_lasting_packet_loss_is_stored(world, dropped, seconds, lossy):
+    await world.add(3)
+    await asyncio.sleep(30)
+    world.says[1] = {"dropped": {2: dropped}}
+    await asyncio.sleep(seconds)
+    assert world.stored(1).lossy == lossy
+    world.says.clear()
+    await asyncio.sleep(61)
+    assert world.stored(1).lossy == ()
 
 
 async def test_nodes_that_cannot_answer_cause_no_alarm(world):

@@ -944,5 +944,6 @@ def test_a_follower_whose_disk_hangs_does_not_count_as_reachable() -> None:
     run_with_hung_disks(cores, "b", 40)
     followers = status_of(cores["a"], 0).followers
     assert {one.id: one.recently_active for one in followers} == {"b": False, "c": True}
+    assert [one.id for one in followers if one.disk_hangs] == ["b"]
     with pytest.raises(Conflict):
         cores["a"].propose_change(Remove("c"))
