@@ -102,10 +102,11 @@ class TaskManager:
         self.task = task
         is_over = task.status.state.has_ended and not self.status.state.has_ended
         if is_over and task.desired_state.to_run:
-            # A power cut has taken the last status from the disk. A job must not run twice, but
-            # one that has already started again is not stopped halfway.
+            # A power cut has taken the last status from the disk, or the task was restarted without
+            # a leader. A job must not run twice, but one that has already started again is not
+            # stopped halfway.
             seen = self._executor.observe(task.id)
-            if seen is None or not seen.live:
+            if seen is None or not seen.live or task.desired_state is TaskState.RUNNING:
                 self.status = task.status
                 self._stopping.set()
         self._note_desired_state()
