@@ -96,6 +96,7 @@ async def test_a_volume_comes_back_with_all_that_its_files_had(node: BackupNode)
     os.link(data / "table", data / "a dir/again")
     os.mkfifo(data / "pipe")
     os.setxattr(data / "table", "user.kind", b"heap")
+    os.setxattr(data, "user.shoal.project", b"stamp")
     for path, mode in ((data, 0o2750), (data / "table", 0o6600)):
         os.chown(path, 999, 998)
         path.chmod(mode)

@@ -174,6 +174,9 @@ def _check_name(request: web.Request, spec: StackSpec) -> None:
 
 
 async def _check(daemon: Backend, request: web.Request, spec: StackSpec) -> None:
+    from manager.specs import stack_paths  # only managers need it
+
     _check_name(request, spec)
+    stack_paths.check_known(leading_manager(daemon).store.view(), spec)
     find = leading_manager(daemon).api.services.get
     await node_checks.check_services(spec.services, daemon.config, find)
