@@ -85,7 +85,7 @@ def test_crashed_tasks_and_proxies_are_restarted(lab: Cluster, client: Client) -
     wait_until(lambda: client.get("near.test").status == 200, "the route answers", 60)
     wait_until(lambda: answering(client, "both.test") == {"m1", "m2"}, "both answer", 60)
     wget = "timeout", "30", "busybox", "wget", "-Y", "off", "-qO-", f"http://{manager.ip}:8080"
-    assert lab.switch.run(wget).stdout.startswith("m2")
+    assert lab.switch.run(wget).stdout.startswith(b"m2")
     manager.start_daemon()
 
     def known_pids() -> set[int]:
