@@ -97,6 +97,7 @@ class _Paths:
         self._decisions = self._decider.decisions
         self._local: dict[str, Local] = {}
         self._files: dict[str, Files] = {}
+        self._refused: list[str] = []
         self._room = BYTES_MAX
 
     def resolve(self) -> list[Outcome]:
@@ -107,8 +108,9 @@ class _Paths:
         for path in sorted(self._local, reverse=True):  # an archive includes the paths within it
             with self._reporting(path):
                 self._decisions[path] = replace(self._decisions[path], parts=self._pack(path))
-        for path in self._uses:  # so that later checks do not report the same path again
-            self._decisions.setdefault(path, Decision(kind="copy"))
+        for path in self._refused:  # it stays as deployed, so that later checks add no false error
+            self._decisions[path] = self._deployed.decisions.get(path, Decision(kind="copy"))
+            mounts.keep_archive(self._stack, path, self._decisions[path].parts)
         mounts.rewrite(self._stack, self._uses, self._decisions)
         for service in self._stack["Services"]:
             for mount in filter(mounts.may_be_created, binds_of(service)):
@@ -155,6 +157,7 @@ class _Paths:
             why = f"{error.filename}: {error.strerror}; make it readable, or remove it"
         else:
             return
+        self._refused.append(path)
         self._project.problems.add(self._uses[path][0].keys, f'cannot mount "{path}": {why}')
 
     def _decide(self, path: str) -> Decision:

@@ -55,6 +55,7 @@ class Cluster:
         found = project.load(project.Request(directory), home, Path.read_bytes)
         spec = stack.stack(found, "s")
         self.outcomes = resolve(self, found, spec, flags)
+        self.planned = spec
         found.problems.check()
         self.store(spec | {"Source": stack.text(found.with_relative_mounts())})
 
@@ -269,6 +270,7 @@ def test_a_checkout_that_lacks_a_path_takes_nothing_away(cluster, ann, bob):
     cluster.deploy(ann, "./conf:/c", "./data:/d")
     with pytest.raises(Invalid, match="was deployed, but is missing"):
         cluster.deploy(bob, "./conf:/c", "./data:/d")
+    assert set(cluster.planned["KeptSecrets"]) == set(cluster.secrets)
     cluster.deploy(bob, "./data:/d")
     assert cluster.files == {"/d/seed": "s"}
 
