@@ -9,10 +9,10 @@ from common.compose import docker_socket, document, merging
 from common.compose.containers import Spec
 from common.compose.problems import Problems
 from common.compose.project import Project
+from common.compose.stack_labels import ON_ONE_NODE
 from common.compose.translations import Deployed, translate
 from common.errors import Invalid
 from common.model.extension_labels import STACK
-from common.model.stack_labels import ON_ONE_NODE
 
 
 def read_deployed(client: Client, name: str) -> Deployed:

@@ -10,9 +10,9 @@ from typing import NamedTuple
 
 from cli.project_paths.decisions import Local
 from cli.project_paths.uses import is_settings_file
+from common.compose.stack_labels import Decision
 from common.errors import Invalid
 from common.model.project_mounts import DEPTH_MAX, FILES_MAX, ProjectFile
-from common.model.stack_labels import Decision
 
 BYTES_MAX = 2 << 20  # of all mounted files; a request has 4 MiB, and base64 adds a third
 _VISITS_MAX = 10 * FILES_MAX

@@ -12,9 +12,9 @@ from cli.project_paths.decisions import Deployed
 from cli.project_paths.mounts import may_be_created
 from cli.project_paths.uses import Use, binds_of
 from common.compose.containers import Spec
+from common.compose.stack_labels import paths_of
 from common.model.extension_labels import STACK
 from common.model.host_paths import PATHS_MAX, NodePaths
-from common.model.stack_labels import paths_of
 
 
 def read_deployed(client: Client, stack: Spec, uses: Mapping[str, Sequence[Use]]) -> Deployed:

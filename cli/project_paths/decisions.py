@@ -15,10 +15,10 @@ from msgspec.structs import replace
 
 from cli.project_paths.uses import Use, binds_of, is_named_like_file, parents_of
 from common.compose.containers import Spec
+from common.compose.stack_labels import Decision
 from common.compose.translations import container_of
 from common.errors import Invalid
 from common.model.host_paths import NodePaths
-from common.model.stack_labels import Decision
 
 _NAME_MAX = 63
 # With other characters, two paths could get one name, or that of a copy which a move sets aside.

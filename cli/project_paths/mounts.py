@@ -7,11 +7,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from cli.project_paths.decisions import Deployed, unique_name
 from cli.project_paths.uses import Use, is_named_like_file, parents_of
 from common.compose.containers import Spec, compact
+from common.compose.stack_labels import Decision
 from common.compose.translations import container_of
 from common.model import project_mounts
 from common.model.extension_labels import STACK
 from common.model.project_mounts import ProjectMount, clean_target
-from common.model.stack_labels import Decision
 
 # What is missing here is a part of the system, which an empty directory does not replace.
 _SYSTEM = ("/dev/", "/proc/", "/sys/", "/run/", "/var/run/", "/lib/", "/usr/bin/")

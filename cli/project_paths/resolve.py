@@ -23,11 +23,11 @@ from cli.project_paths.uses import (
 from common.compose.containers import Spec
 from common.compose.paths import clean_relative
 from common.compose.project import Project
+from common.compose.stack_labels import PATHS, Decision, to_label
 from common.compose.translations import container_of
 from common.errors import Invalid
 from common.model import project_mounts
 from common.model.project_mounts import FILES_MAX, RELEASE, ProjectFile
-from common.model.stack_labels import PATHS, Decision, to_label
 
 _NAMES_SHOWN = 3
 

@@ -12,8 +12,8 @@ from common.compose.paths import RelativeSource
 from common.compose.problems import Keys
 from common.compose.project import Project
 from common.compose.translations import container_of
-from common.model import databases
 from common.model.task import ContainerSpec
+from common.volumes import databases
 
 
 class Use(NamedTuple):

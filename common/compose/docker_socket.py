@@ -1,9 +1,9 @@
 """Gives a node's socket to the services that mount Docker's. Does no I/O."""
 
 from common.compose.containers import Spec
+from common.compose.stack_labels import ON_ONE_NODE
 from common.compose.translations import Deployed, container_of
 from common.model import extension_labels
-from common.model.stack_labels import ON_ONE_NODE
 from common.protocol.api_socket import DOCKER_SOCKETS, NODE_SOCKET
 
 

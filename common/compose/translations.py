@@ -17,9 +17,9 @@ from common.compose.names import implied_aliases
 from common.compose.problems import Problems
 from common.compose.project import Project
 from common.compose.section import Section
+from common.compose.stack_labels import UNTRANSLATED
 from common.errors import Invalid
 from common.model import extension_labels
-from common.model.stack_labels import UNTRANSLATED
 
 _SHM = "/dev/shm"
 

@@ -5,8 +5,9 @@ Other labels are the users' own, and mean nothing to the cluster.
 
 from collections.abc import Iterator, Mapping
 
+from common.compose import stack_labels
 from common.model import extension_labels as labels
-from common.model import project_mounts, stack_labels
+from common.model import project_mounts
 
 _SETTINGS = frozenset({
     labels.DEPENDS_ON, labels.LOSS_GRACE, labels.AUTOSCALE, labels.AUTOSCALE_CPU,

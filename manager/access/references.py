@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterator
 
 from common.compose.builds import UNBUILT
+from common.compose.stack_labels import paths_of
 from common.docker.image_reference import is_shared, parse
 from common.errors import Forbidden, Hidden
 from common.model import routes
@@ -20,7 +21,6 @@ from common.model.node import Node, Role
 from common.model.secret import Config, Secret
 from common.model.service import Service, ServiceSpec
 from common.model.stack import Stack
-from common.model.stack_labels import paths_of
 from common.model.task import ContainerSpec, NetworkAttachmentConfig
 from common.model.volume import ClusterVolume, CopyState
 from common.releases import is_older

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from common.errors import Conflict, NotSupported
-from common.model import databases, project_mounts, routes
 from common.model import extension_labels as labels
+from common.model import project_mounts, routes
 from common.model.mounts import Mount
 from common.model.node import Node
 from common.model.service import EndpointSpec, ReplicatedJob, Service, ServiceMode, ServiceSpec
@@ -30,6 +30,7 @@ from common.model.task import (
 )
 from common.model.task_template import context, expand_source
 from common.releases import is_older
+from common.volumes import databases
 from manager.specs import defaults, local_volumes, sight
 from manager.specs.lookup import not_found
 from manager.specs.node_release import check_managers, check_release

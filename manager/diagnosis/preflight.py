@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import replace
 
 from common.docker.docker_values import means_all
-from common.model import databases, project_mounts
+from common.model import project_mounts
 from common.model.caller import restricted_caller
 from common.model.extension_labels import API, STACK
 from common.model.host_paths import NodePaths
@@ -20,6 +20,7 @@ from common.model.service import Service, ServiceSpec
 from common.model.stack import StackSpec
 from common.model.task import ContainerSpec, Task, TaskState, TaskStatus
 from common.protocol.api_socket import DOCKER_SOCKETS, NODE_SOCKET
+from common.volumes import databases
 from manager.deployments.order import is_one_time
 from manager.scheduler.filters import Need, filters
 from manager.scheduler.nodeset import NodeSet, is_ready

@@ -1,7 +1,7 @@
 """Tells services that have to keep running from those whose command may end."""
 
-from common.model import databases
 from common.model.service import Service
+from common.volumes import databases
 from manager.specs import defaults, extensions
 
 

@@ -5,12 +5,12 @@ Such a command does not read what has become of `./data`, and binds the path of 
 
 from collections.abc import Iterable
 
+from common.compose.stack_labels import PATHS, paths_of
 from common.errors import Conflict
 from common.model.mounts import Mount
 from common.model.project_mounts import RELEASE
 from common.model.service import Service, ServiceSpec
 from common.model.stack import Stack, StackSpec
-from common.model.stack_labels import PATHS, paths_of
 from manager.specs.stacks import of_stack
 from manager.store.view import View
 

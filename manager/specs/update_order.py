@@ -6,8 +6,8 @@ says. The orchestrator asks here, so this also holds for specs that earlier rele
 
 from collections.abc import Iterator
 
-from common.model import databases
 from common.model.service import Service, ServiceSpec
+from common.volumes import databases
 from manager.specs import defaults, extensions, local_volumes
 
 

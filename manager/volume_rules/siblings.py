@@ -9,10 +9,10 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from common.model import databases
 from common.model.extension_labels import VOLUMES_WITH
 from common.model.service import ServiceSpec
 from common.model.task import ContainerSpec
+from common.volumes import databases
 from manager.volume_rules.users import image_identities
 
 

@@ -5,12 +5,13 @@ import posixpath
 import re
 from collections.abc import Iterable
 
-from common.model import databases, extension_labels
+from common.model import extension_labels
 from common.model.mounts import Mount
 from common.model.node import Node
 from common.model.service import Service, ServiceSpec
 from common.model.task import ContainerSpec, Task, TaskSpec
 from common.model.volume import VolumeRecord, is_path
+from common.volumes import databases
 from manager.specs import defaults, extensions, local_volumes
 from manager.specs.local_volumes import SHARED
 from manager.store.view import View

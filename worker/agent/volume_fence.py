@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 
 from common import volume_wait
 from common.model.task import Task
-from common.model.volume_sharing import may_overlap
+from common.volumes.volume_sharing import may_overlap
 from worker.agent.executor import Executor
 from worker.agent.task_states import VolumeUser
 

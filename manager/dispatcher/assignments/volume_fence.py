@@ -11,7 +11,7 @@ from common.errors import Invalid
 from common.model.node import NodeDescription
 from common.model.task import Task, TaskState
 from common.model.task_template import context, expand_source
-from common.model.volume_sharing import may_overlap
+from common.volumes.volume_sharing import may_overlap
 
 # A volume's name or a path of the node, and the slot within which it counts; "": the whole node.
 _Claim = tuple[str, str]

@@ -2,8 +2,8 @@
 
 from collections.abc import Iterable
 
-from common.model import databases
 from common.model.task import ContainerSpec, Task
+from common.volumes import databases
 
 
 def may_overlap(task: Task, stopping: Task, staying: Iterable[Task]) -> bool:
