@@ -17,7 +17,7 @@ from common.model.extension_labels import STACK
 
 def read_deployed(client: Client, name: str) -> Deployed:
     found = if_found(lambda: client.get(f"/shoal/stacks/{quote(name, safe='')}"))
-    if not found:
+    if not found or not found.get("Services"):
         return Deployed()
     services = client.get("/services", filters={"label": [f"{STACK}={name}"]})
     return Deployed(

@@ -338,7 +338,10 @@ class _Stack:
                 "AuxiliaryAddresses": one.table("aux_addresses"),
             }
             one.report_unknown_keys()
-            ranges.append(compact(fields))
+            if ":" in one.text("subnet") and not section.flag("enable_ipv6"):
+                one.note("subnet", "is left out; to use it, write enable_ipv6: true")
+            else:
+                ranges.append(compact(fields))
         ipam = {"Driver": plan.text("driver"), "Options": plan.table("options"), "Config": ranges}
         plan.report_unknown_keys()
         spec = {

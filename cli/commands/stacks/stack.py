@@ -14,6 +14,7 @@ import click
 
 from cli.commands.lazy import LazyCommands
 from cli.commands.services.service import show_services
+from cli.commands.stacks import preflight
 from cli.commands.stacks.stack_deployments import (
     NOT_STORED,
     Waiting,
@@ -24,7 +25,6 @@ from cli.commands.stacks.stack_deployments import (
     waiting_options,
 )
 from cli.commands.stacks.stack_paths import path_option, show_paths
-from cli.daemon import preflight
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError
 from cli.flags import types

@@ -136,6 +136,14 @@ def test_the_templates_of_an_application_reach_it(deploy, text):
     assert [task_template.expand(line, names) for line in lines] == [f"A={text}", "B=1"]
 
 
+@pytest.mark.parametrize("is_on", [False, True])
+def test_an_ipv6_subnet_needs_ipv6(directory, is_on):
+    network = {"enable_ipv6": is_on, "ipam": {"config": [{"subnet": "fd00::/64"}]}}
+    file = {"services": {"a": {"image": "a"}}, "networks": {"default": network}}
+    directory.write({"c.yaml": str(file)})
+    assert ("fd00" in str(directory.stack()["Networks"])) is is_on
+
+
 def test_a_quota_is_a_limit_of_cpus(service):
     assert service("cpu_quota: 50000")["TaskTemplate"] == service("cpus: 0.5")["TaskTemplate"]
 
