@@ -40,7 +40,7 @@ from common.protocol.path_checks import PathCheck, PathReport
 from common.protocol.task_usage import UsageReport
 from common.protocol.timing import CONNECT_S, WORK_S, retries
 from common.waiting import wait_set
-from common.wire.message_stream import Stream
+from common.wire.message_stream import Stream, StreamClosed
 from worker.agent.api_sockets import ApiSockets
 from worker.agent.exec_runner import ExecRunner
 from worker.agent.executor import Executor
@@ -48,7 +48,7 @@ from worker.agent.image_peers import ImagePeerDirectory
 from worker.agent.log_publisher import LogSender
 from worker.agent.node_tasks import NodeTasks
 from worker.agent.remotes import Remotes
-from worker.agent.session import Ended, Session
+from worker.agent.session import Ended, Session, Unanswered
 from worker.agent.task_secrets import TaskFiles
 from worker.agent.timing import POLL_MAX_S
 from worker.network.controller.attachable import Attachments
@@ -333,7 +333,10 @@ class Agent:
             return end.answer
         except (msgspec.MsgspecError, ShoalError, OSError, TimeoutError) as error:
             log.info("session with manager %s ended: %s", address, describe(error))
-            self._remotes.failed(address, _now())
+            # A leader closes the session of a node that was frozen, and waits for the next one.
+            is_closed = isinstance(error, StreamClosed) and not isinstance(error, Unanswered)
+            if not (is_closed and self._has_session):
+                self._remotes.failed(address, _now())
         finally:
             self._has_session = False
             stack.close()
