@@ -463,7 +463,8 @@ def _facts(node: Node) -> tuple[object, ...]:
     nodes to "unknown" until they connect, and this does not affect running tasks.
     """
     said = node.status
-    return node.spec, node.role, node.description, said.addr, said.down_since, node_is_down(node)
+    absence = said.down_since, said.reached_by, node_is_down(node)
+    return node.spec, node.role, node.description, said.addr, absence
 
 
 def _wanted(service: Service) -> tuple[object, ...]:

@@ -14,9 +14,10 @@ from common.model.mounts import Mount
 from common.model.node import Node, NodeState, NodeStatus
 from common.model.service import ReplicatedJob, ServiceMode
 from common.model.task import SECOND, ContainerSpec, Task, TaskState
+from common.protocol.dispatcher import Manager, Redirect
 from common.protocol.path_checks import PathCheck, PathReport
 from tests.support import build
-from tests.support.agents_world import Machine
+from tests.support.agents_world import MANAGER, Machine
 from tests.support.cluster_chaos import ClusterWorld, live
 
 S = TaskState
@@ -180,6 +181,26 @@ async def test_endpoints_go_when_the_successor_runs_and_no_node_reaches_them(
     world.reached.clear()
     await asyncio.sleep(3)
     assert world.seen(task) == set()
+
+
+async def test_a_job_is_not_repeated_while_another_node_reaches_it(world: World) -> None:
+    task = await world.deploy("job", JOB)
+    world.reached = {world.home(task).number}
+    world.home(task).silence(True)
+    await asyncio.sleep(60)
+    assert world.successor(task) is None
+    world.reached.clear()
+    await world.until(lambda: world.successor(task), 3)
+
+
+async def test_an_agent_follows_a_redirect_to_the_leader_that_closed_its_session(
+    world: World,
+) -> None:
+    machine = world.machines[0]
+    machine.cut()
+    await world.until(lambda: not machine.agent.leader)
+    redirect = Redirect(leader=Manager(node_id="leader", address=MANAGER))
+    assert machine.agent._leader(redirect) == MANAGER
 
 
 async def test_a_node_that_shuts_down_is_not_awaited(world: World) -> None:
