@@ -20,6 +20,8 @@ from manager.control.chunked import by_age
 from manager.diagnosis import failure_advice, placement_advice
 from manager.diagnosis.advice import Advice, counted, fewer, listed, start, update
 from manager.diagnosis.survey import Survey
+from manager.diagnosis.volume_change_advice import remedy_for_delay
+from manager.local_volumes import changes
 from manager.orchestrator import dependencies
 from manager.orchestrator.reconcile_state import (
     ServiceContext,
@@ -90,7 +92,7 @@ def _before_node(survey: Survey, service: Service, tasks: Sequence[Task]) -> Adv
     task, move = tasks[0], service.volume_move
     if move is not None and task.status.err == move.waiting_reason:
         if move.error:
-            return Advice((), ("correct the cause of this error; the move then continues",))
+            return Advice((), (remedy_for_delay(survey.view, changes.read(move)),))
         follow = command("volume", "wait", move.volumes[0])
         return Advice(
             (), ("wait: the tasks start when the volume is ready; see: " + follow,), passes=True

@@ -8,6 +8,7 @@ from common.model.service import Service
 from common.model.task import Task
 from common.model.volume_outcome import VolumeOutcome
 from manager.diagnosis.problems import Problem
+from manager.diagnosis.volume_change_advice import remedy_for_delay
 from manager.local_volumes import changes, outcomes
 from manager.store.view import View
 
@@ -20,7 +21,7 @@ def volume_change_problems(view: View) -> Iterator[Problem]:
             continue
         tasks = view.find(Task, service_id=service.id)
         if not any(task.status.err == stored.waiting_reason for task in tasks):
-            yield _running(service, changes.read(stored))
+            yield _running(view, service, changes.read(stored))
 
 
 def _failed(view: View, outcome: VolumeOutcome) -> Iterator[Problem]:
@@ -42,7 +43,7 @@ def _failed(view: View, outcome: VolumeOutcome) -> Iterator[Problem]:
         )
 
 
-def _running(service: Service, change: changes.Change) -> Problem:
+def _running(view: View, service: Service, change: changes.Change) -> Problem:
     is_hidden, volume = service.id == change.id, change.names[0]
     return Problem(
         severity="warning",
@@ -51,7 +52,7 @@ def _running(service: Service, change: changes.Change) -> Problem:
         name=volume if is_hidden else service.spec.name,
         text=f"the {change.noun} of volume {volume} has not ended",
         reasons=(change.error,) if change.error else (),
-        remedy=f"correct the cause of this error; the {change.noun} then continues"
+        remedy=remedy_for_delay(view, change)
         if change.error
         else "wait for it: " + command("volume", "wait", volume),
     )

@@ -140,6 +140,9 @@ CASES = {
     "a node returns with files of a removed stack": (
         "deploy db; swarm-backup; restore db m2; stack-rm; away m2; swarm-restore; restore db m3"
     ),
+    "the old node joins again during a move": (
+        "deploy db report; move data @data+1 ~2.5; join-again @data"
+    ),
     "the old node joins again during a restore": (
         "deploy db report; restore db @data+1 ~0.01; join-again @data"
     ),

@@ -89,10 +89,10 @@ class _Successors:
         self._failed: dict[Slot, set[str]] = {}  # the managers keep only a few ended tasks
         self._slots: set[Slot] = set()
         self.starting: list[Task] = []
-        self.waiting: list[Task] = []  # for a node, or for another service
+        self.waiting: list[Task] = []  # for a node, another service, or a repair
 
     def refresh(self, own: list[Task]) -> None:
-        """`own` are the tasks of the node. Raises CliError if a successor cannot start."""
+        """`own` are the tasks of the node. Raises CliError if one of them waits in vain."""
         last = {_slot(task): task for task in sorted(own, key=_age) if task.get("Slot")}
         later: dict[Slot, list[Task]] = {slot: [] for slot in last}
         for task in sorted(self._client.get("/tasks") if last else (), key=_age):
@@ -101,32 +101,34 @@ class _Successors:
         # A slot that has been through other nodes since left this one long ago.
         self._slots |= {slot for slot in last if len(later[slot]) <= 1 or not _is_gone(last[slot])}
         self.starting, self.waiting = [], []
+        serving = {task.get("ServiceID") for task in own if task["DesiredState"] == "running"}
         for slot in self._slots:
             tasks = later.get(slot)
             if not tasks or tasks[-1]["Status"]["State"] in ("running", "complete"):
                 continue
             newest = tasks[-1]
-            if "JobIteration" not in newest:  # a job's failure is its own result
-                self._check(slot, tasks)
-            if newest["DesiredState"] not in _STOPPED:
+            # A job's failure is its own result.
+            if "JobIteration" not in newest and (cause := self._failure(slot, tasks)):
+                if slot[0] in serving:
+                    raise CliError(
+                        f"{_names([cause])} does not start on another node: "
+                        f"{cause['Status'].get('Err', '')}; the drain continues; see: shoal why"
+                    )
+                self.waiting.append(newest)
+            elif newest["DesiredState"] not in _STOPPED:
                 is_blocked = not newest.get("NodeID") and newest["Status"].get("Err")
                 (self.waiting if is_blocked else self.starting).append(newest)
 
-    def _check(self, slot: Slot, tasks: list[Task]) -> None:
+    def _failure(self, slot: Slot, tasks: list[Task]) -> Task | None:
+        """Return the task that shows why it is useless to wait for `slot`, if it is."""
         failed = [task for task in tasks if task["Status"]["State"] in ("failed", "rejected")]
         seen = self._failed.setdefault(slot, set())
         seen.update(task["ID"] for task in failed)
         newest = tasks[-1]
         if newest["Status"].get("Message") == port_wait.OVERDUE:
-            cause = newest
-        elif failed and (len(seen) >= patience.ATTEMPTS or newest["DesiredState"] == "shutdown"):
-            cause = failed[-1]
-        else:
-            return
-        raise CliError(
-            f"{_names([cause])} does not start on another node: {cause['Status'].get('Err', '')}; "
-            "the drain continues; see: shoal why"
-        )
+            return newest
+        is_final = len(seen) >= patience.ATTEMPTS or newest["DesiredState"] == "shutdown"
+        return failed[-1] if failed and is_final else None
 
 
 def _left(client: Client, node_id: str, tasks: list[Task]) -> list[Task]:

@@ -189,10 +189,14 @@ def test_a_drain_waits_for_successors_but_not_for_the_proxy(monkeypatch) -> None
     assert ends == ["m3", "db.1 starting elsewhere", "drained"]
 
 
-def test_a_drain_fails_if_successors_keep_failing(monkeypatch) -> None:
+def test_a_drain_fails_only_if_failing_successors_keep_a_task_there(monkeypatch) -> None:
     later = [*(db_task(day, "failed", "exit 3") for day in (2, 3, 4)), db_task(5, "ready")]
     result, _ = run(
         monkeypatch, "node", "drain", "--wait", "m3", tasks=[db_task(1, "running")], wanted=later
     )
     assert result.exit_code == 1
     assert "db.1 does not start on another node: exit 3" in str(result.exception)
+    result, _ = run(
+        monkeypatch, "node", "drain", "--wait", "m3", update={"Steps": []}, wanted=later
+    )
+    assert result.stdout.endswith("drained, but db waits; see: shoal why\n")
