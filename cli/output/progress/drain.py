@@ -98,8 +98,11 @@ class _Successors:
         for task in sorted(self._client.get("/tasks") if last else (), key=_age):
             if (old := last.get(_slot(task))) is not None and _age(task) > _age(old):
                 later[_slot(task)].append(task)
-        # A slot that has been through other nodes since left this one long ago.
-        self._slots |= {slot for slot in last if len(later[slot]) <= 1 or not _is_gone(last[slot])}
+        for slot, old in last.items():
+            # If a successor was replaced in turn, the slot left this node long ago.
+            is_history = any(task["Status"]["State"] == "shutdown" for task in later[slot])
+            if not (is_history and _is_gone(old)):
+                self._slots.add(slot)
         self.starting, self.waiting = [], []
         serving = {task.get("ServiceID") for task in own if task["DesiredState"] == "running"}
         for slot in self._slots:
