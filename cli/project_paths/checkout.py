@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from cli.project_paths.decisions import Local
-from cli.project_paths.uses import is_settings_file
+from cli.project_paths.uses import is_handwritten, is_settings_file, is_state_file
 from common.compose.stack_labels import Decision
 from common.errors import Invalid
 from common.model.project_mounts import DEPTH_MAX, FILES_MAX, ProjectFile
@@ -34,6 +34,13 @@ _DATABASE_DIRECTORIES = (
 _DATABASE_FILES = (".rdb", ".aof", ".aof.manifest", ".duckdb", ".bolt")
 _KEYS = ("key", "keyfile", "acme.json", "pgpass", ".netrc", ".erlang.cookie", ".secrets")
 _JOURNALS = ("-wal", "-shm", "-journal")
+# Binary files that people put into a project
+_ASSETS = (
+    ".avif .gif .ico .jpeg .jpg .png .webp .mp3 .mp4 .ogg .wav .webm .eot .otf .ttf .woff .woff2 "
+    ".docx .odt .pdf .xlsx .bz2 .dump .gz .tar .tgz .xz .zip .zst .jar .mo .so .wasm .mmdb "
+    ".cer .der .gpg .jks .keystore .p12 .pfx .swp"
+)
+_HEAD_BYTES = 8000  # git, too, calls a file binary if these have a zero
 
 
 class TooLarge(Invalid):
@@ -46,6 +53,11 @@ class Files(NamedTuple):
     sent: list[ProjectFile]
     databases: list[str]
     leftovers: list[str]  # probably written by a local run
+    ignored: tuple[str, ...] = ()  # sent although git ignores them; of a directory, only its name
+
+    @property
+    def unsent(self) -> list[str]:
+        return self.databases + self.leftovers
 
 
 class _Git(NamedTuple):
@@ -71,7 +83,9 @@ class Checkout:
             return "directory"
         if not stat.S_ISREG(status.st_mode):
             raise Invalid("it is a socket, pipe or device; write its absolute path on the nodes")
-        return "data file" if not status.st_size or _is_database_file(source) else "file"
+        is_blank = not status.st_size and not is_handwritten(source.name)
+        is_data = is_blank or is_state_file(str(source)) or _is_database_file(source)
+        return "data file" if is_data else "file"
 
     def read(self, path: str, source: Path, decision: Decision, inner: Collection[Path]) -> Files:
         """Return the files of `path`, which is at `source`, without the paths in `inner`."""
@@ -82,24 +96,33 @@ class Checkout:
             return Files([], [], [])
         _check_link(source, bounds)
         is_private = path.startswith("~") and decision.choice != "copy"
-        git = _Git(set(), set()) if path.startswith("~") else self._git(top)
+        within = (one for one in (source, *source.parents) if one.is_relative_to(top))
+        repository = next((one for one in within if os.path.lexists(one / ".git")), top)
+        git = _Git(set(), set()) if path.startswith("~") else self._git(repository)
         walk = _Walk(source, decision, git, bounds, self._databases, inner)
         if decision.is_file:
             if walk.is_database(source):
-                return Files([ProjectFile("", b"")], [source.name], [])
-            if is_private:
-                return Files([ProjectFile("", b"")], [], [source.name])
+                return Files([ProjectFile("", b"", 0o666)], [source.name], [])
+            if is_private or walk.is_local_state(source):
+                mode = _mode(source, b"", source.stat().st_mode)
+                return Files([ProjectFile("", b"", mode)], [], [source.name])
             return Files(_load(source, [source], bounds), [], [])
         is_strict = is_private or decision.choice == "volume"
         found = list(walk.entries(source, is_strict=is_strict))
-        if walk.databases and decision.kind == "volume" and not decision.choice:
+        untracked = [one for one in found if one not in git.tracked and not one.is_dir()]
+        if (
+            decision.kind == "volume"
+            and not decision.choice
+            and (walk.databases or any(map(_is_program_output, untracked)))
+        ):
             # The program has run here, so the keys and uploads beside its database are its own.
-            walk.leftovers += [one for one in found if one not in git.tracked and not one.is_dir()]
+            walk.leftovers += untracked
             found = [one for one in found if one in git.tracked]
         return Files(
             _load(source, found, bounds),
             [str(one.relative_to(source.parent)) for one in walk.databases],
             [str(one.relative_to(source.parent)) for one in walk.leftovers],
+            tuple(sorted({_ignored_part(one, source, git) for one in found} - {""})),
         )
 
 
@@ -164,14 +187,26 @@ class _Walk:
         is_wanted = self._decision.choice == "copy" or self._is_tracked(entry)
         return not (is_wanted and self._decision.kind == "copy") and _is_database_file(entry)
 
+    def is_local_state(self, file: Path) -> bool:
+        """Whether a local run has filled a file that is mounted by itself."""
+        return (
+            self._decision.kind == "volume"
+            and self._decision.choice != "copy"
+            and is_state_file(str(file))
+            and _read_head(file).strip() not in (b"", b"{}", b"[]")
+            and (self._is_ignored(file) or _is_program_output(file))
+        )
+
+    def _is_ignored(self, entry: Path) -> bool:
+        return not self._git.ignored.isdisjoint((entry, *entry.parents))
+
     def _is_tracked(self, entry: Path) -> bool:
         return entry in self._git.tracked
 
     def _is_leftover(self, entry: Path) -> bool:
         if self._decision.kind != "volume" or self._decision.choice:
             return False
-        is_ignored = not self._git.ignored.isdisjoint((entry, *entry.parents))
-        return is_ignored or entry.lstat().st_uid not in self._owners
+        return self._is_ignored(entry) or entry.lstat().st_uid not in self._owners
 
 
 def _is_database_file(path: Path) -> bool:
@@ -179,13 +214,34 @@ def _is_database_file(path: Path) -> bool:
         return False
     if path.name.endswith(_JOURNALS) and (name := path.name.rpartition("-")[0].strip(".")):
         return _is_database_file(path.with_name(name))
-    try:
-        with path.open("rb") as file:
-            head = file.read(64)
-    except PermissionError:
-        head = b"\0"
+    head = _read_head(path)
     is_binary = path.suffix in (".db", ".sqlite", ".sqlite3") and b"\0" in head  # not a DNS zone
     return is_binary or head.startswith(b"SQLite format 3\0") or path.name.endswith(_DATABASE_FILES)
+
+
+def _is_program_output(path: Path) -> bool:
+    """Whether a file looks like a log, or like data in a format that we do not know."""
+    if path.is_symlink() or path.suffix.lower() in _ASSETS.split():
+        return False
+    head = _read_head(path)
+    return b"\0" in head or (bool(head) and path.suffix in (".log", ".pid"))
+
+
+def _read_head(path: Path) -> bytes:
+    try:
+        with path.open("rb") as file:
+            return file.read(_HEAD_BYTES)
+    except PermissionError:
+        return b"\0"
+
+
+def _ignored_part(file: Path, source: Path, git: _Git) -> str:
+    """Return the outermost path within `source` that has `file` and that git ignores, or ""."""
+    names = file.relative_to(source).parts
+    for path in reversed((file, *file.parents)):
+        if path in git.ignored and not file.is_dir():
+            return "/".join(names[: max(1, len(path.parts) - len(source.parts))])
+    return ""
 
 
 def _is_within(path: Path, bounds: list[Path]) -> bool:
@@ -214,20 +270,24 @@ def _load(source: Path, entries: list[Path], bounds: list[Path]) -> list[Project
                 data = file.read(room + 1)
             if (room := room - len(data)) < 0:
                 raise TooLarge
-            files.append(ProjectFile(name, data, _mode(entry.name, data, mode)))
+            files.append(ProjectFile(name, data, _mode(entry, data, mode)))
     return files
 
 
-def _mode(name: str, data: bytes, mode: int) -> int:
+def _mode(path: Path, data: bytes, mode: int) -> int:
     """Return the mode for the nodes.
 
     Programs refuse keys that others can read. But whatever this computer's umask is, they have to
-    read their settings and scripts after they have dropped root.
+    read their settings and scripts, and write their data, after they have dropped root.
     """
+    if path.name == "acme.json":  # git does not keep the mode that Traefik demands
+        return 0o600
     if mode & stat.S_IXUSR:
         return 0o755
-    is_key = b"PRIVATE KEY-----" in data or name.endswith(_KEYS)
-    return 0o600 if is_key and not mode & 0o077 else 0o644
+    is_key = b"PRIVATE KEY-----" in data or path.name.endswith(_KEYS)
+    if (is_key or (not data and path.suffix == ".json")) and not mode & 0o077:
+        return 0o600
+    return 0o666 if is_state_file(str(path)) else 0o644
 
 
 def _ask_git(top: Path) -> _Git:

@@ -24,7 +24,7 @@ _NAME_MAX = 63
 # With other characters, two paths could get one name, or that of a copy which a move sets aside.
 _PLAIN = re.compile(r"\.(/(?!moved-to-|before-|restored-)[A-Za-z0-9_-]+)+")
 
-# What a checkout has at a path. A data file is empty, or a database. The console knows nothing.
+# What a checkout has at a path. A data file is written by a program. The console knows nothing.
 Local = Literal["missing", "directory", "file", "data file", "unknown"]
 
 

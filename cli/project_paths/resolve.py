@@ -18,6 +18,7 @@ from cli.project_paths.uses import (
     binds_of,
     database_directories,
     find_uses,
+    may_be_saved,
     parents_of,
 )
 from common.compose.containers import Spec
@@ -30,6 +31,7 @@ from common.model import project_mounts
 from common.model.project_mounts import FILES_MAX, RELEASE, ProjectFile
 
 _NAMES_SHOWN = 3
+_IGNORED_MAX = 20  # names in the label; a fresh checkout lacks all of them
 
 
 class Outcome(NamedTuple):
@@ -89,6 +91,12 @@ class _Paths:
         self._deployed = deployed
         self._choices = choices
         self._sources = {path: Path(each[0].mount["Source"]) for path, each in uses.items()}
+        self._directories = [
+            use
+            for path, each in uses.items()
+            for use in each
+            if use.is_writable and project.is_on_disk and not os.path.isfile(self._sources[path])
+        ]
         self._checkout = Checkout(project.root, set(database_directories(stack)))
         every = (one for each in stack["Services"] for one in container_of(each).get("Mounts", ()))
         named = {one.get("Source") for one in every}
@@ -107,7 +115,7 @@ class _Paths:
         self._add_inner_uses()
         for path in sorted(self._local, reverse=True):  # an archive includes the paths within it
             with self._reporting(path):
-                self._decisions[path] = replace(self._decisions[path], parts=self._pack(path))
+                self._decisions[path] = self._pack(path)
         for path in self._refused:  # it stays as deployed, so that later checks add no false error
             self._decisions[path] = self._deployed.decisions.get(path, Decision(kind="copy"))
             mounts.keep_archive(self._stack, path, self._decisions[path].parts)
@@ -179,14 +187,16 @@ class _Paths:
         local = (
             self._checkout.kind_of(self._sources[path]) if self._project.is_on_disk else "unknown"
         )
+        if local == "file" and not choice and path not in self._deployed.decisions:
+            local = "data file" if may_be_saved(self._uses[path], self._directories) else local
         decision = self._decider.as_own(path, choice, local)
         if decision.kind == "volume" and not choice:
             self._decider.check_no_data_is_left(path)
         self._local[path] = local
         return decision
 
-    def _pack(self, path: str) -> int:
-        """Add the files of `path` to the stack. Return the number of their secrets."""
+    def _pack(self, path: str) -> Decision:
+        """Add the files of `path` to the stack. Return its decision with what was added."""
         decision, before = self._decisions[path], self._deployed.decisions.get(path)
         if self._local[path] in ("missing", "unknown"):
             # A checkout without the data directory must not take away what another one has sent.
@@ -195,9 +205,11 @@ class _Paths:
                 raise Invalid(
                     "it was deployed, but is missing here; restore it, or remove the mount"
                 )
-            parts = before.parts if before is not None and not is_deleted else 0
-            mounts.keep_archive(self._stack, path, parts)
-            return parts
+            if before is None or is_deleted:
+                self._check_ignored(path)
+                return replace(decision, parts=0, ignored=())
+            mounts.keep_archive(self._stack, path, before.parts)
+            return replace(decision, parts=before.parts, ignored=before.ignored)
         source = self._sources[path]
         inner = {
             other: other.removeprefix(f"{path}/")
@@ -208,6 +220,7 @@ class _Paths:
             path, source, decision, {source / one for one in inner.values()}
         )
         self._check_unsent(path, files)
+        self._check_ignored(path)
         self._files[path] = files
         sent = files.sent + [
             ProjectFile(f"{name}/{file.path}".rstrip("/"), file.data, file.mode)
@@ -220,12 +233,25 @@ class _Paths:
             raise TooLarge
         self._room -= size
         mounts.add_archive(self._stack, path, archive)
-        return len(archive)
+        return replace(decision, parts=len(archive), ignored=files.ignored[:_IGNORED_MAX])
+
+    def _check_ignored(self, path: str) -> None:
+        """Raise Invalid if this checkout would delete files that git cannot have given it."""
+        before = self._deployed.decisions.get(path)
+        if before is None or path in self._choices:
+            return
+        if missing := [
+            name for name in before.ignored if not _has_files(self._sources[path] / name)
+        ]:
+            raise Invalid(
+                f"it was deployed with files that git ignores, and that are missing here "
+                f"({_names(missing)}); get them, or, to delete them, add: {flag(path, 'copy')}"
+            )
 
     def _check_unsent(self, path: str, files: Files) -> None:
         """Raise Invalid if the user has to know first that some files stay on this computer."""
         decision, before = self._decisions[path], self._deployed.decisions.get(path)
-        if not (files.databases or files.leftovers) or path in self._choices:
+        if not files.unsent or path in self._choices:
             return
         if decision.kind == "copy":
             if decision.is_file or files.leftovers:
@@ -245,7 +271,8 @@ class _Paths:
         contents = f"{count} file{'s' * (count != 1)} of the project"
         if path not in self._files and decision.parts:
             contents = "its deployed files"
-        warning, is_news = "", before != decision
+        warning = ""
+        is_news = before is None or replace(before, ignored=decision.ignored) != decision
         if decision.kind == "bind":
             place = decision.node or "the nodes"
             text = f"bind mount of {decision.source} on {place}; nothing is sent"
@@ -258,27 +285,30 @@ class _Paths:
         elif decision.is_file:
             text = "file, sent with the deployment"
             if any(use.is_writable for use in self._uses[path]):
-                text += "; what a task writes to it is not kept"
+                text += f"; what a task writes to it is not kept without {flag(path, 'volume')}"
         else:
             text = f"read-only directory, with {contents}"
-        if (files.databases or files.leftovers) and decision.choice:
-            text, is_news = f"{text}; not sent: {_names(files)}", True
-        elif files.databases or files.leftovers:
+        if files.unsent and decision.choice:
+            text, is_news = f"{text}; not sent: {_names(files.unsent)}", True
+        elif files.unsent:
             warning = f"{path}: {_unsent(path, files)}"
             if files.leftovers:
                 warning += f"; to send all but databases, add: {flag(path, 'copy')}"
         return Outcome(path, decision, text, is_news, warning)
 
 
-def _names(files: Files) -> str:
-    names = files.databases + files.leftovers
+def _has_files(path: Path) -> bool:
+    return any(path.iterdir()) if path.is_dir() else path.exists()
+
+
+def _names(names: Sequence[str]) -> str:
     return ", ".join(names[:_NAMES_SHOWN]) + ", …" * (len(names) > _NAMES_SHOWN)
 
 
 def _unsent(path: str, files: Files) -> str:
-    shown = _names(files)
+    shown = _names(files.unsent)
     if files.databases:
         return f"this computer's database is not sent ({shown})"
     if path.startswith("~"):
         return f"your home directory's content is not sent ({shown})"
-    return f"what git ignores or a container has written is not sent ({shown})"
+    return f"what git ignores or a local run may have written is not sent ({shown})"

@@ -1,7 +1,7 @@
 """Finds the mounts of a stack whose source is a relative path. Does no I/O."""
 
 import posixpath
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
@@ -12,6 +12,7 @@ from common.compose.paths import RelativeSource
 from common.compose.problems import Keys
 from common.compose.project import Project
 from common.compose.translations import container_of
+from common.model.extension_labels import AUTOSCALE, VOLUMES
 from common.model.task import ContainerSpec
 from common.volumes import databases
 
@@ -71,6 +72,41 @@ def database_directories(stack: Spec) -> Iterator[Path]:
 _SETTINGS = ".cfg .cnf .conf .hcl .ini .json .properties .toml .xml .yaml .yml .acl"
 _CODE = ".css .html .js .lua .php .py .rb .sh .sql .template .tmpl .txt"
 _OTHER = ".crt .db .env .key .log .pem .sock .sqlite .sqlite3 /Caddyfile htpasswd"
+_STATE = ".db .log .sqlite .sqlite3 acme.json /data.json /db.json /state.json"
+_SAVED = ".cfg .csv .env .ini .json .php .properties .toml .txt .xml .yaml .yml"
+_HANDWRITTEN = ".cnf .conf .css .html .js .lua .py .rb .sh .sql .template .tmpl"
+
+
+def is_state_file(path: str) -> bool:
+    return path.endswith(tuple(_STATE.split()))
+
+
+def is_handwritten(path: str) -> bool:
+    return path.endswith(tuple(_HANDWRITTEN.split()))
+
+
+def may_be_saved(uses: Sequence[Use], directories: Sequence[Use]) -> bool:
+    """Whether a program may save its settings in a file, and a volume for that costs nothing.
+
+    Most files lack :ro for no reason, and a volume ties its services to one node. So this holds
+    only for a single task that has a volume anyway. `directories`: the stack's writable ones.
+    """
+    use, replicated = uses[0], uses[0].service.get("Mode", {}).get("Replicated")
+    has_volume = any(one.service is use.service for one in directories) or any(
+        one.get("Type") == "volume"
+        and one.get("Source")
+        and not one.get("VolumeOptions", {}).get("DriverConfig")
+        for one in container_of(use.service)["Mounts"]
+    )
+    return (
+        has_volume
+        and all(one.service is use.service for one in uses)
+        and replicated is not None
+        and replicated.get("Replicas", 1) <= 1
+        and not use.service.get("Labels", {}).keys() & {AUTOSCALE, VOLUMES}
+        and use.path.endswith(tuple(_SAVED.split()))
+        and "/etc/" not in use.mount["Target"]
+    )
 
 
 def is_settings_file(path: str) -> bool:

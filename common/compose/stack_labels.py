@@ -24,6 +24,7 @@ class Decision(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_file: bool = False
     choice: str = ""  # the last value of --path, if it was volume or copy
     parts: int = 0  # number of secrets that have its files
+    ignored: tuple[str, ...] = ()  # names in it that were sent, and that other checkouts may lack
 
 
 def to_label(decisions: Mapping[str, Decision]) -> str:

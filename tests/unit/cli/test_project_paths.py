@@ -48,8 +48,8 @@ class Cluster:
             {"NodeID": "2", "Hostname": "m2", "Unknown": self.m2_unknown},
         ]
 
-    def deploy(self, directory, *volumes, flags=(), image="app"):
-        file = {"services": {"web": {"image": image, "volumes": volumes}}}
+    def deploy(self, directory, *volumes, flags=(), image="app", **keys):
+        file = {"services": {"web": {"image": image, "volumes": volumes, **keys}}}
         write(directory, {"compose.yaml": json.dumps(file)})
         home = {"HOME": str(directory.parent / "home")}
         found = project.load(project.Request(directory), home, Path.read_bytes)
@@ -179,6 +179,7 @@ def test_a_path_and_a_named_volume_stay_apart(cluster, ann):
         ("redis", {"data/anything": "x"}),
         ("app", {"data/18/docker/PG_VERSION": "18", "data/18/docker/base/1": "x"}),
         ("app", {"data/app": SQLITE, "data/app-wal": "x", "data/jwt.pem": "x"}),
+        ("app", {"data/app.mv.db": "H:2,block:9," * 20 + "\0"}),
     ],
 )
 def test_a_local_database_is_never_sent_and_asked_about_once(cluster, ann, image, files):
@@ -196,6 +197,83 @@ def test_a_mounted_sqlite_file_starts_empty_in_a_volume(cluster, ann):
     write(ann, {"db": SQLITE})
     cluster.deploy(ann, "./db:/db", flags=["db=volume"])
     assert (cluster.files, cluster.mounts) == ({"/db": ""}, {"/db": "s_db/db"})
+
+
+@pytest.mark.parametrize(
+    ("mount", "other", "replicas", "is_kept"),
+    [
+        ("./config.php:/app/config.php", "./data:/d", 1, True),
+        ("./acme.json:/etc/acme.json", "./data:/d:ro", 1, True),
+        ("./config.php:/app/config.php:ro", "./data:/d", 1, False),
+        ("./config.php:/app/config.php", "./data:/d", 2, False),
+        ("./config.php:/app/config.php", "./file:/f", 1, False),
+        ("./config.php:/etc/config.php", "./data:/d", 1, False),
+        ("./empty.css:/www/empty.css", "./file:/f", 2, False),
+    ],
+)
+def test_a_file_that_programs_write_is_in_a_volume(cluster, ann, mount, other, replicas, is_kept):
+    write(ann, {"config.php": "c", "acme.json": "{}", "file": "f", "empty.css": ""})
+    cluster.deploy(ann, mount, other, scale=replicas)
+    source, target = mount.split(":")[:2]
+    assert (target in cluster.mounts) == is_kept
+    assert cluster.files[target] == (ann / source).read_text()
+
+
+def test_data_files_can_be_written_without_root_unless_they_have_keys(cluster, ann):
+    write(ann, {"a.db": "", "b.sqlite3": SQLITE, "certs.json": "", "acme.json": ""})
+    (ann / "certs.json").chmod(0o600)
+    volumes = ("./a.db:/a", "./b.sqlite3:/b", "./certs.json:/c", "./acme.json:/d")
+    cluster.deploy(ann, *volumes, flags=["b.sqlite3=volume"])
+    assert [file.mode for _, file in cluster.sent()] == [0o666, 0o666, 0o600, 0o600]
+
+
+@pytest.mark.parametrize("trace", [{"data/store/000001.vlog": "\0"}, {"data/app.log": "started"}])
+def test_the_data_of_an_unknown_program_stays_here_even_without_git(cluster, ann, trace):
+    write(ann, {"data/key": "k", "theme/logo.png": "\0"} | trace)
+    volumes = "./data:/d", "./theme:/t"
+    with pytest.raises(Invalid, match=r"--path \./data=volume"):
+        cluster.deploy(ann, *volumes)
+    cluster.deploy(ann, *volumes, flags=["data=volume"])
+    assert list(cluster.files) == ["/t/logo.png"]
+
+
+@pytest.mark.parametrize("volumes", [["./c:/c:ro"], ["./c:/c"], ["./c:/c", "./c/tls:/t"]])
+def test_a_checkout_without_the_ignored_files_does_not_delete_them(cluster, ann, bob, volumes):
+    for checkout in (ann, bob):
+        write(checkout, {"c/a": "a", ".gitignore": "tls\n"})
+        add_to_git(checkout)
+    write(ann, {"c/tls/key": "k"})
+    flags = [f"{volumes[-1].split(':')[0]}=copy"]
+    cluster.deploy(ann, *volumes, flags=flags)
+    source = cluster.spec["Source"]
+    cluster.store(spec_of("s", source, source, client=cluster)[0])
+    with pytest.raises(Invalid, match=f"git ignores.*--path {flags[0]}"):
+        cluster.deploy(bob, *volumes)
+    cluster.deploy(bob, *volumes, flags=flags)
+    cluster.deploy(bob, *volumes)
+    assert cluster.files == {"/c/a": "a"}
+
+
+@pytest.mark.parametrize("name", ["db.json", "acme.json", "app.log"])
+def test_what_a_local_run_writes_to_a_mounted_file_is_sent_only_on_request(cluster, ann, name):
+    write(ann, {name: "", ".gitignore": "*.json\n"})
+    add_to_git(ann)
+    cluster.deploy(ann, f"./{name}:/f")
+    first = cluster.spec
+    write(ann, {name: "local"})
+    cluster.deploy(ann, f"./{name}:/f")
+    assert cluster.spec == first
+    cluster.deploy(ann, f"./{name}:/f", flags=[f"{name}=copy"])
+    assert cluster.files == {"/f": "local"}
+
+
+@pytest.mark.parametrize("path", ["./config", "../shared"])
+def test_a_directory_can_be_a_repository_of_its_own(cluster, ann, path):
+    ann.mkdir()
+    write(ann / path, {"a.yaml": "a", "session": "s", ".gitignore": "session\n"})
+    add_to_git(ann / path)
+    cluster.deploy(ann, f"{path}:/c", flags=[f"{path}=volume"])
+    assert cluster.files == {"/c/a.yaml": "a"}
 
 
 def test_a_later_local_run_changes_nothing(cluster, ann):
