@@ -76,12 +76,15 @@ def examine(view: View, stack: StackSpec, paths: Sequence[NodePaths]) -> Finding
         # Each risk is named once: in the deployment that brings it.
         known = set(_risks(view, nodes, old)) if old else set()
         found.risks += [text for text in _risks(view, nodes, spec) if text not in known]
-        sockets = set(DOCKER_SOCKETS) & set(needed_paths(spec))
-        for path in sockets - set(needed_paths(old) if old else ()):
-            if any(path in row.found for row in paths):
+        for path in set(DOCKER_SOCKETS) & set(needed_paths(spec)):
+            flag = f"--docker-socket {_socket_node(view, stack.name)}"
+            if old and path in needed_paths(old):
+                if not nodes.with_path(view.find(Node), path):
+                    found.risks.append(f"{spec.name}: no node has {path}; to grant it, add: {flag}")
+            elif any(path in row.found or row.unknown == "old" for row in paths):
                 found.risks.append(
                     f"{spec.name} gets the node's {path}; if that is Docker's, it shows no task. "
-                    f"For Shoal's, add: --docker-socket {_socket_node(view, stack.name)}"
+                    f"For Shoal's, add: {flag}"
                 )
             else:
                 without_socket.append(spec.name)

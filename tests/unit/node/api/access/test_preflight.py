@@ -99,3 +99,21 @@ async def test_the_role_deploy_learns_all_that_it_may_not_use_but_no_path(api):
     )
     assert ["needs the role admin" in one for one in json.loads(text)["Problems"]] == [True] * 3
     assert len(audited) == 1
+
+
+SOCKET = "volumes: ['/var/run/docker.sock:/s']"
+
+
+async def test_a_service_that_is_stuck_without_the_socket_is_told_the_flag(api):
+    await api.admin("POST", PATH, request(SOCKET))
+    found = await check(api, SOCKET)
+    assert not found["Problems"]
+    assert "--docker-socket" in str(found["Risks"])
+
+
+async def test_a_node_of_an_older_release_may_have_the_socket(api, monkeypatch):
+    async def ask(_, nodes, paths):
+        return [NodePaths(node_id=one.id, hostname="", unknown="old") for one in nodes]
+
+    monkeypatch.setattr("node.api.cluster.stack_preflight.ask_nodes", ask)
+    assert not (await check(api, SOCKET))["Problems"]
