@@ -24,6 +24,7 @@ def read_deployed(client: Client, name: str) -> Deployed:
         services={each["Spec"]["Name"]: each["Spec"] for each in services},
         labels=found.get("Labels") or {},
         read_tree=functools.cache(lambda: _parse(found.get("Source", ""))),
+        source=found.get("Source", ""),
     )
 
 

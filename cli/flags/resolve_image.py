@@ -4,7 +4,7 @@ If no digest is known, the spec keeps the tag, and the user gets a warning. A co
 watches can require the digest instead.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from typing import Any
 
@@ -56,7 +56,7 @@ def pin(client: Client, template: Spec, *, required: bool = False) -> None:
 
 def pin_all(
     client: Client,
-    services: Iterable[Spec],
+    services: Sequence[Spec],
     stack: str,
     when: str,
     warn: Callable[[str], None] | None = None,
@@ -68,7 +68,7 @@ def pin_all(
     only if the registry returns none; "require" then raises CliError. `warn` takes the warnings,
     if it is given.
     """
-    if when == "never":
+    if when == "never" or not services:
         return
     there = client.get("/services", filters={"label": [f"{extension_labels.STACK}={stack}"]})
     present = {each["Spec"]["Name"]: each["Spec"]["TaskTemplate"] for each in there}
@@ -157,8 +157,10 @@ def _warning(image: str, error: CliError) -> str:
     host = "Docker Hub" if asked.host == DEFAULT_HOST else asked.host
     name = asked.familiar.removeprefix(f"{asked.host}/")
     missing = isinstance(error, ApiError) and error.status == 404
-    what = f"{host} shows no {name}" if missing else f"{image} was not looked up"
-    return f"{what}: {error}. Each node runs what it finds under that name; they may differ"
+    if missing:
+        return f"{host} shows no {name}: {error}. Unless the nodes have it, correct the name"
+    effect = "Each node runs what it finds under that name; they may differ"
+    return f"{image} was not looked up: {error}. {effect}"
 
 
 def short_image(image: str) -> str:

@@ -15,6 +15,7 @@ class Problems:
     def __init__(self) -> None:
         self.notes: dict[str, None] = {}  # used as an ordered set
         self.details: set[str] = set()  # the notes that need no action
+        self.has_invalid_values = False  # if not, the problems still leave a valid spec
         self._lines: dict[str, None] = {}
         self._places: list[tuple[str, Mapping[Keys, int]]] = []
 
@@ -26,8 +27,9 @@ class Problems:
         """
         self._places.insert(0, (file, lines))
 
-    def add(self, keys: Keys, text: str) -> None:
-        """Add a problem with the value at `keys`."""
+    def add(self, keys: Keys, text: str, *, is_unsupported: bool = False) -> None:
+        """Add a problem with the value at `keys`. An unsupported key is left out of the spec."""
+        self.has_invalid_values |= not is_unsupported
         place, where = self._place(keys), path(keys)
         self._lines[f"{place}: {where}: {text}" if where else f"{place}: {text}"] = None
 

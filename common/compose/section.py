@@ -213,7 +213,8 @@ class Section:
         """
         for name, remedy in remedies.items():
             if self.has_value(name):
-                self.bad(name, f"is not supported for services: {remedy}")
+                text = f"is not supported for services: {remedy}"
+                self.problems.add((*self.keys, name), text, is_unsupported=True)
 
     def leave_out(self, reasons: Mapping[str, str], *, is_harmless: bool = False) -> None:
         """Add a note for each key of this section that is in `reasons` and has a value.

@@ -52,13 +52,15 @@ def with_builds(
     *,
     build_all: bool = False,
     built: Collection[str] = (),
+    defer_unsupported: bool = False,
 ) -> tuple[Spec, dict[str, builds.Build]]:
     """Return the stack `name`, and the builds that it needs by service. Raises Invalid.
 
     Services that have both `build` and `image` are built with `build_all`, if their full names are
     in `built`, or as `builds.why_pulled` decides. A service that names the image which another one
     builds has the same build. The spec has `builds.unbuilt` in place of the images to build.
-    `translations.translate` completes it.
+    `translations.translate` completes it. With `defer_unsupported`, unsupported keys alone raise
+    nothing, and the caller has to check `project.problems`.
     """
     chosen = active_services(project, profiles)
     top = Section(project.tree, (), project.problems)
@@ -69,7 +71,8 @@ def with_builds(
         top.bad("services", "there is none; write at least one, or choose a profile")
     made = _Stack(project=project, top=top, name=name, chosen=chosen)
     spec = made.spec(lambda service: build_all or service in built)
-    project.problems.check()
+    if project.problems.has_invalid_values or not defer_unsupported:
+        project.problems.check()
     return spec, made.builds
 
 

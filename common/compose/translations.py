@@ -30,6 +30,7 @@ class Deployed(NamedTuple):
     services: Mapping[str, Spec] = {}
     labels: Mapping[str, str] = {}
     read_tree: Callable[[], Tree] = dict
+    source: str = ""
 
 
 class _Service(NamedTuple):
@@ -48,7 +49,8 @@ def translate(stack: Spec, project: Project, deployed: Deployed) -> None:
     for spec, service in _services(stack, project, deployed):
         name = str(service.section.keys[-1])
         for key, rule in _RULES.items():
-            is_candidate = listed is None or f"{name}.{key}" in candidates
+            # A server stays one, also when its published ports are removed.
+            is_candidate = listed is None or key == "restart" or f"{name}.{key}" in candidates
             if is_candidate and _runs_without(key, service, deployed):
                 kept.append(f"{name}.{key}")
                 why = "keeps the meaning that it was deployed with, until you edit it"
@@ -131,10 +133,19 @@ def _allow_completion(spec: Spec, service: _Service) -> None:
     """Let exit code 0 end a service that may be a setup step. Crashes still restart it."""
     # The leader makes a job of an awaited service, which is not restarted at all.
     is_decided = service.is_awaited or any(
-        map(service.section.has_value, ("restart", "deploy", "ports"))
+        map(service.section.has_value, ("restart", "deploy", "ports", "expose"))
     )
-    if not is_decided and not spec["TaskTemplate"].get("RestartPolicy"):
+    if not is_decided and not spec["TaskTemplate"].get("RestartPolicy") and not _is_database(spec):
         spec["TaskTemplate"]["RestartPolicy"] = {"Condition": "on-failure"}
+
+
+def _is_database(spec: Spec) -> bool:
+    from common.model.task import ContainerSpec  # imported here, as it takes long
+    from common.volumes.databases import served_by
+
+    given = container_of(spec)
+    command, args = (tuple(given.get(key) or ()) for key in ("Command", "Args"))
+    return bool(served_by(ContainerSpec(image=given.get("Image", ""), command=command, args=args)))
 
 
 def _name_anonymous_volumes(spec: Spec, service: _Service) -> None:

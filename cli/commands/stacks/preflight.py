@@ -1,11 +1,46 @@
 """Asks the leader what would make a deployment fail, before anything is built or changed."""
 
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Collection, Mapping
+from typing import TYPE_CHECKING, Any
 
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError
 from cli.output import format as fmt
+from common.model.extension_labels import DEVICES
+
+if TYPE_CHECKING:
+    from cli.daemon.answers import History
+    from common.compose.translations import Deployed
+
+
+def is_needed(
+    stack: dict[str, Any], built: Collection[str], deployed: "Deployed", history: "History"
+) -> bool:
+    """Whether more than new code can make `stack` differ from a deployment that has succeeded."""
+    from common.compose.translations import container_of
+
+    return (
+        stack["Source"] != deployed.source
+        or [one["State"] for one in history["Deployments"][:1]] != ["succeeded"]
+        or bool(history["Changes"])
+        or uses_host_paths(stack)
+        or any(
+            container_of(spec)["Image"]
+            != container_of(deployed.services.get(name, {})).get("Image")
+            for spec in stack["Services"]
+            if (name := spec["Name"]) not in built
+        )
+    )
+
+
+def uses_host_paths(stack: dict[str, Any]) -> bool:
+    """Whether a service has a bind mount or a device."""
+    specs = stack["Services"]
+    return any(DEVICES in spec.get("Labels", ()) for spec in specs) or any(
+        mount.get("Type") == "bind"
+        for spec in specs
+        for mount in spec["TaskTemplate"]["ContainerSpec"].get("Mounts", ())
+    )
 
 
 def check(client: Client, stack: dict[str, Any], *, prune: bool, may_wait: bool) -> None:

@@ -6,7 +6,7 @@ import json
 import os
 import sys
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, TypeVar
 
@@ -181,27 +181,35 @@ def deploy(
     from cli.daemon import deployed_stack
 
     waiting = Waiting(**how)
-    spec, builds, project, directory = _read(files, env_files, profiles, name, build_all=build_all)
-    # Before the builds, so that this deployment cannot overtake one that is made meanwhile.
-    earlier = _stored_deployments(client, spec["Name"])
+    spec, builds, project, directory = _read(
+        files, env_files, profiles, name, build_all=build_all, defer_unsupported=True
+    )
+    with _file_errors_first(project):
+        # Before the builds, so that this deployment cannot overtake one that is made meanwhile.
+        earlier = _stored_deployments(client, spec["Name"])
+        deployed = deployed_stack.read_deployed(client, spec["Name"])
     if earlier is None and (rollback_on_failure or message is not None):
         raise CliError(f"--message and --rollback-on-failure: {NOT_STORED}")
-    deployed_stack.complete(
-        spec, project, deployed_stack.read_deployed(client, spec["Name"]), docker_socket
-    )
+    deployed_stack.complete(spec, project, deployed, docker_socket)
     digests = _show_notes(project, earlier, verbose=waiting.verbose)
     paths = _resolve_paths(client, project, spec, path_flags)
     show_paths(paths, every=waiting.verbose, quiet=waiting.is_quiet)
-    if earlier is not None:
-        preflight.check(client, spec, prune=prune, may_wait=waiting.detach)
     pulled = [each for each in spec["Services"] if each["Name"] not in builds]
+    pin_all(client, pulled, spec["Name"], resolve_image)
+    if earlier is not None and preflight.is_needed(spec, builds, deployed, earlier):
+        preflight.check(client, spec, prune=prune, may_wait=waiting.detach)
     if builds:
         from cli.commands.stacks import stack_builds
 
         stack_builds.build_all(
-            client, spec, builds, again=rebuild, quiet=waiting.is_quiet, verbose=waiting.verbose
+            client,
+            spec,
+            builds,
+            deployed.services,
+            again=rebuild,
+            quiet=waiting.is_quiet,
+            verbose=waiting.verbose,
         )
-    pin_all(client, pulled, spec["Name"], resolve_image)
     if with_registry_auth:
         spec["Credentials"] = _logins(pulled)
     if earlier is None:
@@ -314,17 +322,19 @@ def plan(
     """
     from cli.daemon import deployed_stack
 
-    spec, builds, project, _ = _read(files, env_files, profiles, name, build_all=build_all)
-    deployed_stack.complete(
-        spec, project, deployed_stack.read_deployed(client, spec["Name"]), docker_socket
+    spec, builds, project, _ = _read(
+        files, env_files, profiles, name, build_all=build_all, defer_unsupported=True
     )
+    with _file_errors_first(project):
+        deployed = deployed_stack.read_deployed(client, spec["Name"])
+    deployed_stack.complete(spec, project, deployed, docker_socket)
     _show_notes(project, verbose=verbose)
     paths = _resolve_paths(client, project, spec, path_flags)
     show_paths(paths, every=True, quiet=as_json)
     if builds:
         from cli.commands.stacks import stack_builds
 
-        stack_builds.plan_all(client, spec, builds)
+        stack_builds.plan_all(spec, builds, deployed.services)
     pulled = [each for each in spec["Services"] if each["Name"] not in builds]
     pin_all(client, pulled, spec["Name"], resolve_image)
     try:
@@ -477,6 +487,16 @@ def _of_files(read: Callable[P, T]) -> Callable[P, T]:
     return wrapped
 
 
+@contextlib.contextmanager
+def _file_errors_first(project: "Project") -> Iterator[None]:
+    """If the cluster cannot be asked, still report what is wrong with the files."""
+    try:
+        yield
+    except CliError:
+        _of_files(project.problems.check)()
+        raise
+
+
 class _Read(NamedTuple):
     spec: dict[str, Any]
     builds: dict[str, "Build"]
@@ -494,6 +514,7 @@ def _read(
     *,
     build_all: bool = False,
     renamed: bool = False,
+    defer_unsupported: bool = False,
 ) -> _Read:
     """Return the compose files as a stack for the managers' API, with its builds and notes.
 
@@ -516,7 +537,9 @@ def _read(
         raise click.UsageError("name the STACK, or write name: into the compose file")
     wanted = profiles or found.profiles
     try:
-        spec, builds = stack.with_builds(found, chosen, wanted, build_all=build_all)
+        spec, builds = stack.with_builds(
+            found, chosen, wanted, build_all=build_all, defer_unsupported=defer_unsupported
+        )
     except Invalid:
         if found.override_note:  # that file may have what is missing
             click.echo(f"Note: {found.override_note}", err=True)
@@ -530,9 +553,12 @@ def _read(
 def _resolve_paths(
     client: Client, project: "Project", spec: dict[str, Any], flags: tuple[str, ...]
 ) -> list["Outcome"]:
-    from cli.project_paths.resolve import resolve
+    """Raises CliError with the problems of the files and paths, and those of the cluster."""
+    outcomes: list[Outcome] = []
+    if flags or preflight.uses_host_paths(spec):
+        from cli.project_paths.resolve import resolve  # imported here, as it takes long
 
-    outcomes = resolve(client, project, spec, flags)
+        outcomes = resolve(client, project, spec, flags)
     try:
         project.problems.check()
     except Invalid as error:

@@ -24,7 +24,7 @@ from cli.flags.resolve_image import Spec, keep_image, put_shared, share
 from cli.output.progress.build_log import BuildLog
 from common.compose.builds import Build, repository, unbuilt
 from common.docker.image_reference import is_shared
-from common.model.extension_labels import SOURCES, STACK
+from common.model.extension_labels import SOURCES
 
 _BUILT = re.compile(r"Successfully built ([0-9a-f]{12})\n")
 
@@ -55,6 +55,7 @@ def build_all(
     client: Client,
     stack: Spec,
     builds: Mapping[str, Build],
+    deployed: Mapping[str, Spec],
     *,
     again: bool,
     quiet: bool,
@@ -65,7 +66,7 @@ def build_all(
     Equal builds run once. Each prints one line, or with `verbose` all its output. Raises CliError.
     The cluster's objects are not changed.
     """
-    groups = _groups(client, stack, builds)
+    groups = _groups(stack, builds, deployed)
     last_built = 0
     for index, group in enumerate(groups):
         with _changing_nothing(group):
@@ -90,9 +91,9 @@ def build_all(
                 share(client, [image], None)
 
 
-def plan_all(client: Client, stack: Spec, builds: Mapping[str, Build]) -> None:
+def plan_all(stack: Spec, builds: Mapping[str, Build], deployed: Mapping[str, Spec]) -> None:
     """Give the services whose sources are unchanged their deployed image. Raises CliError."""
-    for group in _groups(client, stack, builds):
+    for group in _groups(stack, builds, deployed):
         for spec in group.specs:
             name = spec["Name"]
             if same := group.unchanged(name):
@@ -114,10 +115,8 @@ def _changing_nothing(group: _Group) -> Iterator[None]:
         raise CliError(f"{group.title}: {lost}; the stack was not changed") from error
 
 
-def _groups(client: Client, stack: Spec, builds: Mapping[str, Build]) -> list[_Group]:
+def _groups(stack: Spec, builds: Mapping[str, Build], deployed: Mapping[str, Spec]) -> list[_Group]:
     """Return the distinct builds. A missing Dockerfile is found here, before the first build."""
-    there = client.get("/services", filters={"label": [f"{STACK}={stack['Name']}"]})
-    deployed = {each["Spec"]["Name"]: each["Spec"] for each in there}
     found: list[_Group] = []
     for build in builds.values():
         if any(group.build == build for group in found):

@@ -37,8 +37,8 @@ class Daemon:
         (self.directory / name).write_text(text)
         (self.directory / name).chmod(0o644)
 
-    def get(self, path: str, **_: object) -> Any:
-        return [{"Spec": copy.deepcopy(spec)} for spec in self.specs]
+    def deployed(self) -> Any:
+        return {spec["Name"]: copy.deepcopy(spec) for spec in self.specs}
 
     def objects(self, *_: str, body: Iterator[bytes], **__: object) -> Iterator[dict[str, Any]]:
         list(body)
@@ -61,13 +61,15 @@ class Daemon:
     def deploy(self, **options: bool) -> list[int]:
         """Return for each service the number of the build that it runs."""
         client, spec, builds = self.read()
-        stack_builds.build_all(client, spec, builds, **{"again": False, "quiet": False} | options)
+        stack_builds.build_all(
+            client, spec, builds, self.deployed(), **{"again": False, "quiet": False} | options
+        )
         self.specs = spec["Services"]
         return [int(image(each)[-64:]) for each in self.specs]
 
     def plan(self) -> list[dict[str, Any]]:
-        client, spec, builds = self.read()
-        stack_builds.plan_all(client, spec, builds)
+        _, spec, builds = self.read()
+        stack_builds.plan_all(spec, builds, self.deployed())
         return spec["Services"]
 
 

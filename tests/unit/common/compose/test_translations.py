@@ -154,3 +154,25 @@ def test_an_override_file_is_named_unless_the_files_are_chosen(directory):
     assert found.override_note.endswith("add: -f compose.yaml -f compose.override.yml")
     assert not found.name
     assert not directory.project("compose.yaml").override_note
+
+
+@pytest.mark.parametrize(
+    ("keys", "may_end"),
+    [
+        ("image: 'postgres:17'", False),
+        ("image: a, command: redis-server --save 60 1", False),
+        ("image: a, expose: [9000]", False),
+        ("image: 'postgres:17', command: psql -f /seed.sql", True),
+    ],
+)
+def test_a_server_without_published_ports_is_always_restarted(directory, keys, may_end):
+    directory.write({"c.yaml": f"services: {{a: {{{keys}}}}}"})
+    project = directory.project("c.yaml")
+    spec, _ = stack.with_builds(project, "s")
+    translate(spec, project, Deployed())
+    assert ("on-failure" in str(spec)) is may_end
+
+
+def test_a_service_is_still_restarted_after_its_port_is_closed(deploy):
+    closed = deploy(deploy(a="ports: [80]"), a="")
+    assert "on-failure" not in str([closed.services, deploy(closed, a="").services])
