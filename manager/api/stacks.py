@@ -27,10 +27,10 @@ from common.model.image import RegistryAuth
 from common.model.network import IPAM, OVERLAY, Network, NetworkSpec
 from common.model.secret import Config, ConfigSpec, Secret, SecretSpec
 from common.model.service import Service, ServiceSpec
+from common.model.spec_diff import described
 from common.model.stack import Stack, StackPart, StackSpec
 from common.model.stack_run import is_run
 from common.releases import is_older
-from common.spec_diff import described
 from manager.access.judge import check_names
 from manager.api import networks, services, validate
 from manager.api.list_filters import Filters, Test, select

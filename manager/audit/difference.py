@@ -14,7 +14,7 @@ import msgspec
 
 from common.docker.privileges import non_default_fields
 from common.model.audit import clipped
-from common.spec_diff import short_digest
+from common.model.spec_diff import short_digest
 
 # Fields whose texts are names, paths, addresses or keywords
 _SHOWN = {

@@ -19,8 +19,8 @@ from common.model.image import RegistryAuth
 from common.model.network import Network
 from common.model.secret import Config, Secret
 from common.model.service import ReplicatedService, Service, ServiceMode, ServiceSpec
+from common.model.spec_diff import described
 from common.model.stack import Stack, StackPart, StackSpec
-from common.spec_diff import described
 from manager.specs import extensions, pull_credentials, revisions
 from manager.specs.stacks import of_stack
 from manager.store.view import View

@@ -16,7 +16,7 @@ from cli.daemon.client import Client
 from common.config import DaemonConfig
 from common.errors import Invalid
 from common.ids import Ids
-from common.spec_diff import changed
+from common.model.spec_diff import changed
 from manager.api.services import Services
 from node.api.cluster.services import ServiceRoutes
 from tests.support import build
