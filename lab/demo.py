@@ -1,10 +1,13 @@
 """The demonstration of `make demo`: a failover on three machines of this computer."""
 
+import contextlib
 import time
+from collections.abc import Iterator
 
 import click
 
 from lab.cluster import Cluster
+from lab.machine import Machine
 from lab.namespaces import LabError
 from lab.scenario import REPLICAS, Answers, Scenario, answers_per_replica
 
@@ -28,7 +31,7 @@ def run(cluster: Cluster) -> None:
         "  make lab                          leave such a cluster up\n"
         "  export DOCKER_HOST=unix:///…      as `make lab` prints it; shoal and docker read it\n"
         "  .venv/bin/shoal node ls           or: docker node ls\n"
-        "  .venv/bin/python -m lab --help    cut, heal, kill and start machines\n"
+        "  .venv/bin/python -m lab --help    cut, freeze, kill and start machines\n"
         "  make lab-down                     remove it\n"
         "\nTo see such a cluster in your browser:  make lab-console"
     )
@@ -84,27 +87,34 @@ def _play(story: Scenario, figures: list[tuple[str, str]]) -> None:
     dead, seconds = story.kill_leader()
     click.echo(f"{cluster.leader().name} leads now; the next write took {seconds:.2f} s")
     note("leader killed to next write", f"{seconds:.2f} s")
+    click.echo("Its tasks are replaced if it does not return within 13 s.")
     replaced = seconds + story.wait_replaced(dead)
     note("its tasks replaced", f"{replaced:.2f} s")
     back = story.bring_back(dead)
     note("its machine back and ready", f"{back:.2f} s")
 
-    _title("A machine is cut off")
-    leader, places = cluster.leader(), story.spread()
-    victim = next(
-        machine for machine in cluster.machines if machine is not leader and machine.name in places
-    )
-    seconds = story.cut(victim)
-    note("machine cut off to its tasks replaced", f"{seconds:.2f} s")
-    click.echo(f"Replicas on each machine: {story.spread()}")
+    places = story.spread()
+    victim = cluster.machine(max(places, key=places.__getitem__))
+    _title(f"{victim.name} is frozen for 5 seconds")
+    before = {task["ID"] for task in story.running()}
+    answers = story.hiccup(victim, _freeze(victim), 5)
+    _report("at the other machines", answers)
+    note("requests failed while a machine was frozen", f"{answers.failed} of {answers.answered}")
+    note("tasks replaced for that", str(len(before - {task["ID"] for task in story.running()})))
 
-    _title(f"{victim.name} comes back and is used again")
-    story.bring_back(victim)
-    story.use_again(victim, REPLICAS + 3)
+    _title(f"{dead.name}, which had lost its power, is used again")
+    story.use_again(dead, REPLICAS + 3)
     click.echo(f"Replicas on each machine: {story.spread()}")
-    _report("published port", story.ask_port(victim))
+    _report("published port", story.ask_port(dead))
     story.shoal(m1, "node", "ls")
     story.remove()
+
+
+@contextlib.contextmanager
+def _freeze(machine: Machine) -> Iterator[None]:
+    machine.freeze()
+    yield
+    machine.thaw()
 
 
 def _title(text: str) -> None:

@@ -11,6 +11,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -228,6 +229,23 @@ class Scenario:
 
     def activate(self, machine: Machine) -> None:
         self.shoal(self.manager, "node", "update", "--availability", "active", machine.name)
+
+    def hiccup(
+        self, machine: Machine, fault: contextlib.AbstractContextManager[None], lasts_s: float
+    ) -> Answers:
+        """Let `fault` of `machine` last for a while. Return the answers at the other machines."""
+        urls = [f"http://{one.ip}:{PORT}/" for one in self.cluster.machines if one is not machine]
+        load = partial(
+            self.load, self.cluster.switch, options=("--pause", "0.1"), timeout_s=30 * patience()
+        )
+        with contextlib.ExitStack() as stack:
+            loads = [stack.enter_context(load(url)) for url in urls]
+            ends = time.monotonic() + lasts_s
+            with fault:
+                time.sleep(max(0, ends - time.monotonic()))
+            self.bring_back(machine)
+            wait_until(lambda: self.write(self.manager), "a write succeeds", 60)
+        return total(one.answers for one in loads)
 
     def kill_leader(self) -> tuple[Machine, float]:
         """Switch off the leader's machine.
