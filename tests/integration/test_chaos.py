@@ -8,14 +8,22 @@ import random
 import pytest
 
 from lab.cluster import Cluster
-from tests.support.lab_chaos import STORM, VOLUMES, Chaos
+from tests.support.lab_chaos import HICCUPS, STORM, VOLUMES, Chaos
 from tests.support.lab_faults import FAULTS
 from tests.support.lab_users import damage
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(400)]
 SEED = 1
-# names of the failures that test_main_job.py and the reboot tests already test
-ELSEWHERE = {"cable cut", "daemon killed", "leader off", "reboot", "update"}
+# names of the failures that test_main_job.py, test_faults.py and the reboot tests already test
+ELSEWHERE = {
+    "cable cut",
+    "daemon killed",
+    "leader off",
+    "reboot",
+    "update",
+    "machine frozen",
+    HICCUPS,
+}
 LONG = {"unreliable cable", VOLUMES}
 # steps that the users of a storm, or the step "removed and killed", contain
 CONTAINED = {"scale", "service recreated"}

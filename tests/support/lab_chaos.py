@@ -1,8 +1,8 @@
 """Causes failures in a lab cluster, and checks the whole cluster after each of them.
 
 `make chaos` runs for longer than a test can. Every second step is a storm, with random faults while
-users work, or else the step `volumes` (see `lab_volumes`). A seed repeats all choices, but not the
-timing of the daemons.
+users work, or else `hiccups` or `volumes` (see `lab_volumes`). A seed repeats all choices, but not
+the timing of the daemons.
 """
 
 import argparse
@@ -31,6 +31,7 @@ from tests.support.lab_users import Clerk, Operator, Owner, User
 from tests.support.lab_volumes.user import VolumeUser
 
 STORM = "storm"
+HICCUPS = "hiccups"
 VOLUMES = "volumes"
 VOLUME_ACTS = 30  # enough for each of them
 SETTLE_S = 40.0
@@ -81,6 +82,7 @@ class Chaos:
     def steps(self) -> dict[str, Callable[[], None]]:
         return {
             STORM: self.storm,
+            HICCUPS: self.hiccups,
             VOLUMES: self.volumes,
             "daemon killed": self.daemon_killed,
             "keeper killed": self.shim_killed,
@@ -178,6 +180,37 @@ class Chaos:
         for user in users:
             user.clean_up()
 
+    def hiccups(self) -> None:
+        """Cause each short fault once. No request may fail, and no task or job may be replaced."""
+        self._spread()
+        count = len(self.cluster.machines)
+        self.story.shoal(
+            self._manager(), "service", "create", "--name", "job", "--mode", "replicated-job",
+            "--replicas", str(count), "--restart-condition", "none", "--no-resolve-image",
+            "--entrypoint", "sleep", "--no-healthcheck", "--stop-signal", "SIGKILL", "--detach",
+            images.web_name(1), "100000",
+        )  # fmt: skip
+        total = self.replicas + 1 + count
+        wait_until(lambda: len(self._live_containers()) == total, "the job runs", SETTLE_S)
+        before = self._live_containers()
+        for name in self._rng.sample(sorted(lab_faults.HICCUPS), len(lab_faults.HICCUPS)):
+            candidates = [self.cluster.leader(), self.story.client_container()[0], self._any()]
+            machine, lasts_s = self._rng.choice(candidates), self._rng.choice([2.5, 4, 7, 10])
+            self._note(f"{machine.name}: {name}, for {lasts_s:g} s")
+            answers = self.story.hiccup(machine, lab_faults.HICCUPS[name](machine), lasts_s)
+            self._converge(self.cluster.machines)
+            if answers.failed:
+                raise Broken(f"the hiccup lost requests: {answers.failures}")
+            changed = before ^ self._live_containers()
+            runs = self.story.manager.api.get("/tasks", filters={"service": ["job"]})
+            if changed or len(runs) != count:
+                raise Broken(f"the hiccup replaced tasks: {_short(changed)}\n{self.describe()}")
+        self.story.shoal(self._manager(), "service", "rm", "job")
+
+    def _live_containers(self) -> set[str]:
+        machines = self.cluster.machines
+        return {row["Id"] for machine in machines for row in machine.api.get("/containers/json")}
+
     def volumes(self) -> None:
         """Type random commands about volumes, among faults, and check the promise for volumes."""
         self._stacks += 1
@@ -273,7 +306,7 @@ class Chaos:
             self._say(f"    replaced after {time.monotonic() - began:.2f} s")
             self._settle_without(machine)
         else:
-            time.sleep(self._rng.choice([1.0, 5.0]))
+            time.sleep(self._rng.choice([1.0, 5.0, 15.0]))
         machine.heal()
 
     def drain(self) -> None:
@@ -733,9 +766,9 @@ def main() -> None:
     cluster.down()
     chaos = Chaos(cluster, rng, say)
     chaos.volume_acts = given.acts
-    short = sorted(set(chaos.steps) - {STORM, VOLUMES})
+    short = sorted(set(chaos.steps) - {STORM, HICCUPS, VOLUMES})
     others = itertools.cycle(rng.sample(short, len(short)))
-    long = itertools.cycle([STORM, VOLUMES, STORM, STORM, STORM])
+    long = itertools.cycle([STORM, HICCUPS, VOLUMES, STORM, STORM])
     names = given.names or [next(others if n % 2 else long) for n in range(given.steps)]
     if unknown := set(names) - set(chaos.steps):
         parser.error(f"no step {min(unknown)!r}; there are: {', '.join(chaos.steps)}")

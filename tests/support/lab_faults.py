@@ -12,8 +12,8 @@ from lab.switch import Direction
 
 Fault = Callable[[Machine], contextlib.AbstractContextManager[None]]
 
-# A node is down after 3 seconds, so faults end before, at about, and after that time.
-LASTS_S = (0.2, 1.5, 3.2, 5.0)
+# A node is down after 3 seconds, and its tasks are replaced after 13. Faults end around both times.
+LASTS_S = (0.2, 1.5, 3.2, 5.0, 13.2, 15.0)
 
 
 def shims(machine: Machine) -> list[int]:
@@ -66,6 +66,20 @@ def _cut(machine: Machine, direction: Direction) -> Iterator[None]:
 
 
 @contextlib.contextmanager
+def _machine_frozen(machine: Machine) -> Iterator[None]:
+    machine.freeze()
+    yield
+    machine.thaw()
+
+
+@contextlib.contextmanager
+def _lossy(machine: Machine) -> Iterator[None]:
+    machine.lose_packets(10)
+    yield
+    machine.heal()
+
+
+@contextlib.contextmanager
 def _off(machine: Machine) -> Iterator[None]:
     machine.kill()
     yield
@@ -78,15 +92,21 @@ def _rebooted(machine: Machine) -> Iterator[None]:
     yield
 
 
+# If these last up to 10 seconds, they may delay requests, and cost nothing else.
+HICCUPS: dict[str, Fault] = {
+    "machine frozen": _machine_frozen,
+    "packet loss": _lossy,
+    "cable cut": partial(_cut, direction="both"),
+    "cable cut for incoming packets": partial(_cut, direction="in"),
+    "cable cut for outgoing packets": partial(_cut, direction="out"),
+}
 FAULTS: dict[str, Fault] = {
     "daemon killed": partial(_killed, daemon=True, shim=False),
     "keeper killed": partial(_killed, daemon=False, shim=True),
     "daemon and keeper killed": partial(_killed, daemon=True, shim=True),
     "daemon frozen": partial(_frozen, find=_daemons),
     "keeper frozen": partial(_frozen, find=shims),
-    "cable cut": partial(_cut, direction="both"),
-    "cable cut for incoming packets": partial(_cut, direction="in"),
-    "cable cut for outgoing packets": partial(_cut, direction="out"),
+    **HICCUPS,
     "power off": _off,
     "reboot": _rebooted,
 }
