@@ -356,6 +356,7 @@ class VolumeUser:
         with self._without(self._holder()) as machine, lab_faults.FAULTS[name](machine):
             self._say(f"{machine.name}: {name}")
             wait_until(lambda: machine.name in self._judge.down(), f"{machine.name} is down", 30)
+            time.sleep(self._rng.choice([0, 11]))  # before or after its tasks are given up
             self._judge.check()
             if name == "cable cut":
                 self._prune(machine)
