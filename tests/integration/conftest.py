@@ -26,6 +26,7 @@ COUNTERS = ("shoal_network_differences", "shoal_network_repairs", "shoal_dispatc
 
 # These files take a minute or more. They start first, so that shorter ones fill the remaining time.
 LONG = (
+    "test_faults.py",
     "test_real_deployments.py",
     "test_unchanged_projects.py",
     "test_chaos.py",
