@@ -68,7 +68,7 @@ def examine(view: View, stack: StackSpec, paths: Sequence[NodePaths]) -> Finding
     without_socket = []
     for spec in filter(_has_tasks, stack.services):
         old = deployed.get(spec.name)
-        problems = list(nodes.obstacles(spec))
+        problems = [*nodes.obstacles(spec), *_missing_directories(view, nodes, spec, old)]
         # A service that is stuck already must not keep the rest of its stack from being deployed.
         known = set(nodes.obstacles(old)) if problems and old and _has_tasks(old) else set()
         for text in problems:
@@ -111,6 +111,18 @@ def needed_paths(spec: ServiceSpec) -> list[str]:
     ]
     sources += [device.partition(":")[0] for device in extensions.parse_stored(spec).devices]
     return [path for path in dict.fromkeys(sources) if path.startswith("/") and "{{" not in path]
+
+
+def bound_directories(spec: ServiceSpec) -> dict[str, str]:
+    """Return the `device` of each volume that binds a directory of its node."""
+    found = {}
+    for mount in local_volumes.volume_mounts(spec.task_template):
+        driver = mount.volume_options.driver_config if mount.volume_options else None
+        options = driver.options if driver and driver.name in ("", "local") else {}
+        path = options.get("device", "")
+        if "bind" in options.get("o", "").split(",") and path.startswith("/") and "{{" not in path:
+            found[mount.source] = path
+    return found
 
 
 class _Nodes:
@@ -181,6 +193,19 @@ class _Nodes:
     def with_path(self, nodes: Sequence[Node], path: str) -> list[Node]:
         """Return those of `nodes` that have `path`, or have not answered."""
         return [node for node in nodes if path in self._paths.get(node.id, (path,))]
+
+
+def _missing_directories(
+    view: View, nodes: _Nodes, spec: ServiceSpec, old: ServiceSpec | None
+) -> Iterator[str]:
+    for name, path in bound_directories(spec).items():
+        # A volume that exists keeps its options, whatever checkout deploys it.
+        exists = records.get(view, name).copies or (old and name in bound_directories(old))
+        if not exists and not nodes.with_path(view.find(Node), path):
+            yield (
+                f"no node has {path}, the device: of volume {name}; create it there. For a "
+                "directory of the project, mount ./NAME instead of the volume"
+            )
 
 
 def _risks(view: View, nodes: _Nodes, spec: ServiceSpec) -> Iterator[str]:

@@ -29,6 +29,7 @@ async def examine(daemon: Backend, stack: StackSpec) -> preflight.Findings:
     nodes = view.find(Node)
     with contextlib.suppress(Invalid):  # invalid specs are refused with better messages
         paths = {path for spec in stack.services for path in preflight.needed_paths(spec)}
+        paths.update(*(preflight.bound_directories(spec).values() for spec in stack.services))
         if paths and restricted_caller() is None:  # others may not look at a node's files
             with contextlib.suppress(Invalid):  # too many to ask for
                 rows = await ask_nodes(manager.dispatcher.local_volumes, nodes, tuple(paths))

@@ -67,6 +67,16 @@ async def test_a_plan_names_all_problems_of_one_service(api):
     assert [one for one in chosen if FAULTS[one] not in json.loads(text)["message"]] == []
 
 
+@pytest.mark.parametrize("device", ["/srv/a", "/p/data"])
+async def test_a_new_volume_needs_the_directory_that_it_binds(api, device):
+    body = request("volumes: ['gone:/d']")
+    (mount,) = body["Stack"]["Services"][0]["TaskTemplate"]["ContainerSpec"]["Mounts"]
+    options = {"type": "none", "o": "bind", "device": device}
+    mount["VolumeOptions"] = {"DriverConfig": {"Options": options}}
+    found = await api.admin("POST", f"{PATH}?dryRun=1&checkOnly=1", body)
+    assert (f"no node has {device}" in str(found["Problems"])) == (device == "/p/data")
+
+
 async def test_what_can_work_is_no_problem(api):
     mounts = "volumes: ['/srv/a:/a:ro', '/etc/timezone:/etc/timezone:ro']"
     found = await check(api, mounts, "scale: 0, privileged: true", "ports: ['127.0.0.1:5432:5432']")
