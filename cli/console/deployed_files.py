@@ -16,8 +16,8 @@ from common.compose.merging import Tree
 from common.compose.problems import Problems
 from common.compose.project import Project
 from common.compose.section import Section
+from common.compose.spec_diff import variables_in
 from common.errors import Invalid
-from common.model.spec_diff import variables_in
 
 _KEPT = Path("deployed")  # no compose file can name it, because their paths are made absolute
 

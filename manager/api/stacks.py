@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from common.apart import STEPS_ON_LOOP, calculate
 from common.clock import Clock
+from common.compose.spec_diff import described
 from common.docker.list_filters import has_label
 from common.errors import Conflict, Invalid, NotFound, NotSupported
 from common.ids import Ids
@@ -27,7 +28,6 @@ from common.model.image import RegistryAuth
 from common.model.network import IPAM, OVERLAY, Network, NetworkSpec
 from common.model.secret import Config, ConfigSpec, Secret, SecretSpec
 from common.model.service import Service, ServiceSpec
-from common.model.spec_diff import described
 from common.model.stack import Stack, StackPart, StackSpec
 from common.model.stack_run import is_run
 from common.releases import is_older

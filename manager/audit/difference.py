@@ -12,9 +12,9 @@ from typing import Any
 
 import msgspec
 
+from common.compose.spec_diff import short_digest
 from common.docker.privileges import non_default_fields
 from common.model.audit import clipped
-from common.model.spec_diff import short_digest
 
 # Fields whose texts are names, paths, addresses or keywords
 _SHOWN = {

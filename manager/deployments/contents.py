@@ -11,6 +11,7 @@ from collections.abc import Iterator
 import msgspec
 from msgspec.structs import replace
 
+from common.compose.spec_diff import described
 from common.errors import Conflict
 from common.model import routes
 from common.model.base import Model, to_builtins
@@ -19,7 +20,6 @@ from common.model.image import RegistryAuth
 from common.model.network import Network
 from common.model.secret import Config, Secret
 from common.model.service import ReplicatedService, Service, ServiceMode, ServiceSpec
-from common.model.spec_diff import described
 from common.model.stack import Stack, StackPart, StackSpec
 from manager.specs import extensions, pull_credentials, revisions
 from manager.specs.stacks import of_stack

@@ -4,7 +4,7 @@ from typing import Any
 
 from cli.daemon.client import Client
 from cli.output import format as fmt
-from common.model.spec_diff import changed
+from common.compose.spec_diff import changed
 
 NAMES_SHOWN = 4
 

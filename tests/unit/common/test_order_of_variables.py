@@ -1,6 +1,6 @@
 """Tests how a difference in the order of variables is described."""
 
-from common.model.spec_diff import described
+from common.compose.spec_diff import described
 
 
 def test_another_order_of_variables_is_described() -> None:

@@ -13,7 +13,7 @@ from cli.console.stack_files import deploy, plan, spec_of
 from cli.console.upstream import Upstream
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError, HttpError
-from common.model.spec_diff import described
+from common.compose.spec_diff import described
 
 NAME = "<script>alert(1)</script>"
 

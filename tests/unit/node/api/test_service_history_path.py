@@ -13,10 +13,10 @@ from click.testing import CliRunner
 
 from cli import main as entry
 from cli.daemon.client import Client
+from common.compose.spec_diff import changed
 from common.config import DaemonConfig
 from common.errors import Invalid
 from common.ids import Ids
-from common.model.spec_diff import changed
 from manager.api.services import Services
 from node.api.cluster.services import ServiceRoutes
 from tests.support import build

@@ -2,7 +2,7 @@
 
 import pytest
 
-from common.model.spec_diff import described
+from common.compose.spec_diff import described
 
 
 @pytest.mark.parametrize(
