@@ -166,7 +166,10 @@ class Decider:
     def as_own(self, path: str, choice: str, local: Local) -> Decision:
         """Return the decision for a path that belongs to the stack. Raises Invalid."""
         before = self._deployed.decisions.get(path)
-        if before is not None and before.kind == "bind":
+        is_writable = any(use.is_writable for use in self._uses[path])
+        # :ro alone does not give up a volume, which may have data of the application.
+        leaves_volume = choice == "copy" and not is_writable and local != "missing"
+        if before is not None and (before.kind == "bind" or leaves_volume):
             before = None
         is_file = local in ("file", "data file")
         if before is not None:
@@ -177,7 +180,6 @@ class Decider:
             return replace(before, choice=choice)
         if local == "missing" and choice != "volume":
             self._check_missing(path, before)
-        is_writable = any(use.is_writable for use in self._uses[path])
         decision = Decision(kind="volume", is_file=is_file, choice=choice)
         name = self._volume_name(path)
         has_own = before is None and is_writable and self._deployed.has_volume(name)

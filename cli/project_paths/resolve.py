@@ -264,6 +264,20 @@ class _Paths:
             other = " (with =copy, all but databases is sent)" if files.leftovers else ""
             raise Invalid(why + other)
 
+    def _could_be_copy(self, path: str) -> bool:
+        """Whether only directories with project files tie a service of `path` to a node."""
+        decision = self._decisions[path]
+        return not (decision.subpath or decision.choice) and any(
+            all(
+                one.get("Type") != "volume" or self._has_sent_files(one.get("Source"))
+                for one in container_of(use.service)["Mounts"]
+            )
+            for use in self._uses[path]
+        )
+
+    def _has_sent_files(self, volume: str | None) -> bool:
+        return any(one.source == volume and one.parts for one in self._decisions.values())
+
     def _outcome(self, path: str) -> Outcome:
         decision, before = self._decisions[path], self._deployed.decisions.get(path)
         files = self._files.get(path, Files([], [], []))
@@ -282,6 +296,8 @@ class _Paths:
         elif decision.kind == "volume":
             text = f"{decision.subpath} in " * bool(decision.subpath) + f"volume {decision.source}"
             text += f", with {contents}" if decision.parts and not decision.is_file else ""
+            if count and self._could_be_copy(path):
+                text += f"; if it is only read, :ro and {flag(path, 'copy')} free it from its node"
         elif decision.is_file:
             text = "file, sent with the deployment"
             if any(use.is_writable for use in self._uses[path]):

@@ -276,6 +276,19 @@ def test_a_directory_can_be_a_repository_of_its_own(cluster, ann, path):
     assert cluster.files == {"/c/a.yaml": "a"}
 
 
+def test_a_directory_that_is_only_read_can_leave_its_volume(cluster, ann):
+    write(ann, {"conf/a": "a"})
+    for mount in ("./conf:/c", "./conf:/c:ro"):
+        cluster.deploy(ann, mount)
+        assert cluster.mounts == {"/c": "s_conf"}
+        assert ":ro and --path ./conf=copy" in cluster.outcomes[0].text
+    for flags in (["conf=copy"], []):
+        cluster.deploy(ann, "./conf:/c:ro", flags=flags)
+        assert (cluster.mounts, cluster.files) == ({}, {"/c/a": "a"})
+    cluster.deploy(ann, "./conf:/c")
+    assert cluster.mounts == {"/c": "s_conf"}
+
+
 def test_a_later_local_run_changes_nothing(cluster, ann):
     write(ann, {"app/app.ini": "a", ".gitignore": "uploads\n"})
     add_to_git(ann)
