@@ -6,9 +6,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from common.docker.list_filters import has_label, id_matches, parse_bool
 from common.errors import Conflict, Invalid
+from common.model import routes
 from common.model.caller import acting_as
 from common.model.network import Network
-from common.model.node import Node
+from common.model.node import Availability, Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from manager.api import ingress
@@ -45,7 +46,7 @@ class Tasks:
             tasks = sorted((t for id in ids for t in view.find(Task, service_id=id)), key=by_age)
         else:
             tasks = view.find(Task)
-        return select(tasks, others, _tests(view))
+        return select(tasks, others, _tests(view, filters))
 
     def page(self, filters: Filters, limit: int, after: str = "") -> Sequence[Task]:
         """Return the next page of the tasks that pass the filters, sorted by their id.
@@ -66,7 +67,7 @@ class Tasks:
         known = self._ids  # another thread may replace it
         ids = itertools.islice(known, bisect.bisect_right(known, after), None)
         there = (task for id in ids if (task := view.get(Task, id)) is not None)
-        return list(itertools.islice(passing(there, filters, _tests(view)), limit))
+        return list(itertools.islice(passing(there, filters, _tests(view, filters)), limit))
 
     def get(self, ref: str) -> Task:
         """Return the task with this name, id or start of an id.
@@ -132,7 +133,10 @@ def _by_id(view: View, filters: Filters) -> Filters:
     }
 
 
-def _tests(view: View) -> Mapping[str, Test[Task]]:
+def _tests(view: View, filters: Filters) -> Mapping[str, Test[Task]]:
+    # Scripts, and `node drain --wait` up to 0.4.0, wait until a drained node lists no running task.
+    # So the proxy that stays there is listed only for a client that names it.
+    is_named = any(map(filters.get, ("service", "name", "id")))
     return {
         "id": lambda task, value: id_matches(value, task.id),
         "name": lambda task, value: task.name.startswith(value),
@@ -140,11 +144,18 @@ def _tests(view: View) -> Mapping[str, Test[Task]]:
         "desired-state": _has_desired_state,
         "runtime": lambda task, value: (task.spec.runtime or "container") == value,
         "service": lambda task, value: task.service_id == value,
-        "node": lambda task, value: task.node_id == value,
+        "node": lambda task, value: (
+            task.node_id == value and (is_named or not _is_proxy_of_drained_node(view, task))
+        ),
         "_up-to-date": lambda task, value: (
             _is_up_to_date(view, task) == parse_bool("_up-to-date", value)
         ),
     }
+
+
+def _is_proxy_of_drained_node(view: View, task: Task) -> bool:
+    node = view.get(Node, task.node_id) if routes.is_proxy(task) else None
+    return node is not None and node.spec.availability is Availability.DRAIN
 
 
 def _has_label(task: Task, value: str) -> bool:

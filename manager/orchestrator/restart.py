@@ -8,6 +8,7 @@ import datetime as dt
 import itertools
 from collections.abc import Callable
 
+from common.model import routes
 from common.model.task import Task, TaskState
 from manager.orchestrator import time_limit
 from manager.orchestrator.reconcile_state import (
@@ -230,10 +231,11 @@ def _delay(context: ServiceContext, ended: Task) -> dt.timedelta:
     """Return how long to wait before `ended` is replaced.
 
     There is no delay if the node of `ended` is drained, down or removed, or if `ended` does not
-    have the service's current spec.
+    have the service's current spec. But a proxy starts again on its drained node, so it waits.
     """
     node = context.node(ended.node_id)
-    if (ended.node_id and node_is_drained(node)) or is_dirty(context.service, ended, node):
+    moves = ended.node_id and node_is_drained(node) and not routes.is_proxy(ended)
+    if moves or is_dirty(context.service, ended, node):
         return dt.timedelta()
     return defaults.restart_rules(context.service.spec.task_template).delay
 

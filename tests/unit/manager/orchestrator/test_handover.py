@@ -4,9 +4,11 @@ import asyncio
 
 import pytest
 
+from common.model import routes
 from common.model.node import Availability, NodeState
 from common.model.service import UpdateConfig
 from common.model.task import RestartPolicy, TaskState
+from manager.api.tasks import Tasks
 from tests.support.fake_agents import running
 
 STOP_FIRST = UpdateConfig(order="stop-first")
@@ -97,3 +99,22 @@ async def test_a_migration_is_not_interrupted(full_world):
     await full_world.create(labels={"shoal.depends_on": "migrate:completed"})
     assert await drain(full_world, migrate) == 1
     assert len(full_world.tasks(migrate.id)) == 1
+
+
+async def test_a_drained_node_lists_its_proxy_only_on_request(full_world):
+    """Scripts, and `node drain --wait` up to 0.4.0, wait until the node lists no running task."""
+    web = await create_on_n1(full_world, labels={"shoal.route": "a.test:80"})
+    await drain(full_world, web)
+    tasks = Tasks(full_world.store)
+    assert running(tasks.list({"node": ["n1"]})) == []
+    assert any(map(routes.is_proxy, running(tasks.list({"node": ["n2"]}))))
+    assert len(running(tasks.list({"node": ["n1"], "service": [routes.PROXY]}))) == 1
+
+
+async def test_a_failing_proxy_keeps_its_restart_delay_on_a_drained_node(full_world):
+    await full_world.node("n1", availability=Availability.DRAIN)
+    full_world.agents.fails[routes.NODE_HAPROXY] = TaskState.FAILED
+    await full_world.create(labels={"shoal.route": "a.test:80"})
+    await asyncio.sleep(5)
+    attempts = Tasks(full_world.store).list({"node": ["n1"], "service": [routes.PROXY]})
+    assert attempts[-1].start_after is not None
