@@ -13,7 +13,7 @@ from cli.output import format as fmt
 from cli.output.progress.live_line import LiveLine
 from cli.output.progress.manager_wait import ManagerWait
 from common import patience
-from common.model import port_wait, routes
+from common.model import port_wait
 
 if TYPE_CHECKING:
     from cli.daemon.answers import Task
@@ -50,7 +50,6 @@ def wait_drained(
         left: list[Task] | None = None
         try:
             tasks: list[Task] = client.get("/tasks", filters={"node": [node_id]})
-            tasks = [task for task in tasks if not _is_proxy(task)]
             successors.refresh(tasks)
             left = _left(client, node_id, tasks)
         except ApiError as error:
@@ -86,8 +85,9 @@ class _Successors:
 
     def __init__(self, client: Client) -> None:
         self._client = client
-        self._failed: dict[Slot, set[str]] = {}  # the managers keep only a few ended tasks
+        self._failed: dict[Slot, dict[str, Task]] = {}  # the managers keep only a few ended tasks
         self._slots: set[Slot] = set()
+        self._was_stuck = False
         self.starting: list[Task] = []
         self.waiting: list[Task] = []  # for a node, another service, or a repair
 
@@ -104,7 +104,7 @@ class _Successors:
             if not (is_history and _is_gone(old)):
                 self._slots.add(slot)
         self.starting, self.waiting = [], []
-        serving = {task.get("ServiceID") for task in own if task["DesiredState"] == "running"}
+        failures: list[Task] = []
         for slot in self._slots:
             tasks = later.get(slot)
             if not tasks or tasks[-1]["Status"]["State"] in ("running", "complete"):
@@ -112,25 +112,37 @@ class _Successors:
             newest = tasks[-1]
             # A job's failure is its own result.
             if "JobIteration" not in newest and (cause := self._failure(slot, tasks)):
-                if slot[0] in serving:
-                    raise CliError(
-                        f"{_names([cause])} does not start on another node: "
-                        f"{cause['Status'].get('Err', '')}; the drain continues; see: shoal why"
-                    )
+                failures.append(cause)
                 self.waiting.append(newest)
             elif newest["DesiredState"] not in _STOPPED:
                 is_blocked = not newest.get("NodeID") and newest["Status"].get("Err")
                 (self.waiting if is_blocked else self.starting).append(newest)
+        self._check_stuck(own, failures)
+
+    def _check_stuck(self, own: list[Task], failures: list[Task]) -> None:
+        """Raise CliError if `failures` keep tasks on the node: their own, or dependent ones."""
+        serving = {task.get("ServiceID") for task in own if task["DesiredState"] == "running"}
+        causes = [task for task in failures if task["ServiceID"] in serving]
+        if not self.starting and any(task["ServiceID"] in serving for task in self.waiting):
+            causes += failures
+        # At the first look, the leader may not have created or released the next task yet.
+        if causes and self._was_stuck:
+            raise CliError(
+                f"{_names(causes[:1])} does not start on another node: "
+                f"{causes[0]['Status'].get('Err', '')}; the drain continues; see: shoal why"
+            )
+        self._was_stuck = bool(causes)
 
     def _failure(self, slot: Slot, tasks: list[Task]) -> Task | None:
         """Return the task that shows why it is useless to wait for `slot`, if it is."""
-        failed = [task for task in tasks if task["Status"]["State"] in ("failed", "rejected")]
-        seen = self._failed.setdefault(slot, set())
-        seen.update(task["ID"] for task in failed)
         newest = tasks[-1]
+        seen = self._failed.setdefault(slot, {})
+        seen |= {t["ID"]: t for t in tasks if t["Status"]["State"] in ("failed", "rejected")}
+        # Those with another spec are left from an update that failed while the old task served.
+        failed = [task for task in seen.values() if task["Spec"] == newest["Spec"]]
         if newest["Status"].get("Message") == port_wait.OVERDUE:
             return newest
-        is_final = len(seen) >= patience.ATTEMPTS or newest["DesiredState"] == "shutdown"
+        is_final = len(failed) >= patience.ATTEMPTS or newest["DesiredState"] == "shutdown"
         return failed[-1] if failed and is_final else None
 
 
@@ -147,10 +159,6 @@ def _left(client: Client, node_id: str, tasks: list[Task]) -> list[Task]:
 
 def _is_gone(task: Task) -> bool:
     return task["Status"]["State"] in GONE
-
-
-def _is_proxy(task: Task) -> bool:
-    return task.get("Name", "").startswith(f"{routes.PROXY}.") and not task.get("Slot")
 
 
 def _slot(task: Task) -> Slot:

@@ -89,6 +89,7 @@ def db_task(day: int, state: str, error: str = "") -> dict[str, Any]:
         "Name": f"db.1.t{day}",
         "ServiceID": "d",
         "Slot": 1,
+        "Spec": {"ContainerSpec": {"Image": "db:1"}},
         "CreatedAt": f"2026-01-0{day}T00:00:00Z",
         "DesiredState": "shutdown" if state in ("shutdown", "failed") else "running",
         "Status": {"State": state, "Err": error},
@@ -100,6 +101,7 @@ def run(patch: pytest.MonkeyPatch, *words: str, **other: Any) -> tuple[Result, l
     task = db_task(1, "shutdown")
     answers = {
         "m3": {"ID": "n3", "Version": {"Index": 1}, "Spec": {}, "Description": {"Hostname": "m3"}},
+        "n3": {"Status": {"State": "ready"}},
         "update": {"Steps": STEPS},
         "volumes": {"Volumes": COPIES},
         "tasks": [task],
@@ -175,14 +177,12 @@ def test_a_drain_does_not_wait_for_a_node_that_is_down() -> None:
     wait_drained(_Node(0, state="down"), "n1", 0)  # type: ignore[arg-type]
 
 
-def test_a_drain_waits_for_successors_but_not_for_the_proxy(monkeypatch) -> None:
-    proxy = db_task(1, "running") | {"Name": "shoal-proxy.n3.t", "Slot": 0}
+def test_a_drain_waits_for_successors(monkeypatch) -> None:
     states = iter(["starting", "running"])
     result, _ = run(
         monkeypatch,
         *("node", "drain", "--wait", "m3"),
         update={"Steps": []},
-        tasks=[db_task(1, "shutdown"), proxy],
         wanted=lambda: [db_task(2, next(states))],
     )
     ends = [line.rpartition(": ")[2] for line in result.stdout.splitlines()]
@@ -200,3 +200,31 @@ def test_a_drain_fails_only_if_failing_successors_keep_a_task_there(monkeypatch)
         monkeypatch, "node", "drain", "--wait", "m3", update={"Steps": []}, wanted=later
     )
     assert result.stdout.endswith("drained, but db waits; see: shoal why\n")
+
+
+def test_the_failures_of_an_earlier_release_do_not_fail_a_drain(monkeypatch) -> None:
+    broken = {"Spec": {"ContainerSpec": {"Image": "db:2"}}}
+    history = [db_task(day, "failed", "exit 3") | broken for day in (2, 3, 4)]
+    old = iter(["running", "running", "running", "shutdown"])
+    new = iter([[], *([db_task(5, state)] for state in ("preparing", "starting", "running"))])
+    result, _ = run(
+        monkeypatch,
+        *("node", "drain", "--wait", "m3"),
+        update={"Steps": []},
+        tasks=lambda: [db_task(1, next(old))],
+        wanted=lambda: history + next(new),
+    )
+    assert result.stdout.endswith(": drained\n")
+
+
+def test_a_drain_fails_if_a_task_stays_because_its_dependency_keeps_failing(monkeypatch) -> None:
+    web = {"ServiceID": "w", "Name": "web.1.t"}
+    later = [*(db_task(day, "failed", "exit 3") for day in (2, 3, 4)), db_task(5, "ready")]
+    looks = iter([[db_task(1, "shutdown"), db_task(1, "running") | web]] * 3)
+    result, _ = run(
+        monkeypatch,
+        *("node", "drain", "--wait", "m3"),
+        tasks=lambda: next(looks),
+        wanted=[*later, db_task(2, "new", "waits for service db (healthy)") | web],
+    )
+    assert "db.1 does not start on another node: exit 3" in str(result.exception)
