@@ -25,7 +25,9 @@ from manager.control.chunked import by_age
 from manager.dry_run.simulation import Simulation
 from manager.orchestrator import dependencies
 from manager.orchestrator.reconcile_state import Key, is_active, key_of
+from manager.specs import defaults
 from manager.specs.local_volumes import has_local_data, volumes_of
+from manager.specs.servers import is_server
 from manager.specs.task_dirty import is_dirty
 from manager.store.change import Event
 from manager.store.store import Store, Tx, View
@@ -108,6 +110,7 @@ class Planner:
         simulation.run()
         plan = compare(shown(before), shown(simulation.view), {*simulation.services, *changed})
         warnings += _unfinished_jobs(shown(simulation.view), written)
+        warnings += _avoidable_gaps(shown(before), written)
         return replace(plan, warnings=tuple(warnings))
 
 
@@ -127,14 +130,35 @@ def _unfinished_jobs(view: View, written: Iterable[Event]) -> list[str]:
     """Name the jobs that keep running on a node that the change drains."""
     found = {
         f"{service.spec.name} stays on {_host(view, task)} until its run has ended"
+        for service, task in _on_drained_nodes(view, written)
+        if dependencies.runs_to_completion(view, service)
+    }
+    return sorted(found)
+
+
+def _avoidable_gaps(view: View, written: Iterable[Event]) -> list[str]:
+    """Name the servers that a drain interrupts only for their order, which may be a default."""
+    found = {
+        f"{service.spec.name} stops before it starts on another node, because its update order is "
+        "stop-first; if it may run twice, choose start-first"
+        for service, task in _on_drained_nodes(view, written)
+        if (config := service.spec.update_config) is not None and config.order == "stop-first"
+        if task.slot and defaults.replicas(service.spec) == 1 and is_server(service)
+        if (container := task.spec.container_spec) is not None
+        if all(mount.read_only or not mount.source for mount in container.mounts)
+    }
+    return sorted(found)
+
+
+def _on_drained_nodes(view: View, written: Iterable[Event]) -> list[tuple[Service, Task]]:
+    return [
+        (service, task)
         for event in written
         if isinstance(node := event.object, Node) and node.spec.availability is Availability.DRAIN
         for task in view.find(Task, node_id=node.id)
         if is_active(task) and task.status.state.on_node
         if (service := view.get(Service, task.service_id)) is not None
-        if dependencies.runs_to_completion(view, service)
-    }
-    return sorted(found)
+    ]
 
 
 def _changed(before: View, after: View) -> list[str]:

@@ -79,9 +79,15 @@ async def test_the_gap_of_a_route_is_named_when_its_only_task_is_replaced(
     assert ("order: start-first" in await said(world, new, web(labels=ROUTED))) is has_gap
 
 
-async def test_who_follows_that_advice_is_warned_of_shared_files_only_once(world: World) -> None:
-    first = web(labels=ROUTED, update=UpdateConfig(order="start-first"))
-    assert "both write" in await said(world, replace(first, previous_spec=web(labels=ROUTED).spec))
+async def test_the_gap_behind_a_routed_service_is_named(world: World) -> None:
+    await world.put(build.service("nginx", labels=ROUTED | {extension_labels.DEPENDS_ON: "web"}))
+    assert "the route of nginx loses requests" in await said(world, web("web:2"), web())
+
+
+@pytest.mark.parametrize("labels", [ROUTED, STACK])
+async def test_who_follows_that_advice_is_warned_of_shared_files_only_once(world, labels) -> None:
+    first = web(labels=labels, update=UpdateConfig(order="start-first"))
+    assert "both write" in await said(world, replace(first, previous_spec=web(labels=labels).spec))
     assert not await said(world, replace(first, previous_spec=first.spec))
 
 
