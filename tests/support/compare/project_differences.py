@@ -13,7 +13,6 @@ Seen = dict[str, Any]
 
 # The pattern for what differs, and that for the note which names it. \1 is the service.
 NAMED = (
-    (r"name \S+-(\w+)-hostname", r"services\.\1\.hostname: other services"),
     (r"files \w+", r"shoal\.volumes: home"),
     (r"began (\w+)", r"services\.\1\.depends_on\.db\.restart: is left out"),
 )
@@ -28,7 +27,7 @@ def compare(case: dict[str, Any], compose: dict[str, Seen], shoal: dict[str, See
         seen = shoal[step]
         output += seen["output"]  # a note need not be repeated at each deployment
         if project != before[0]:
-            completed.clear()
+            completed = {name for name in completed if _stays_ended(name, project, before[0])}
         right = _expected(project, compose[step], before[1], completed)
         for key in sorted(right.keys() | seen.keys()):
             if (
@@ -45,6 +44,14 @@ def compare(case: dict[str, Any], compose: dict[str, Seen], shoal: dict[str, See
         for name, ends in _of("ended", seen).items():
             (completed.add if ends[-1].endswith("completed") else completed.discard)(name)
     return found
+
+
+def _stays_ended(name: str, project: Project, before: Project) -> bool:
+    """Whether the file does not say that `name` runs once, and only other services have changed."""
+    service = project.services[name]
+    is_declared = "restart" in service or bool(project.waiting_for(name))
+    has_new_code = service["source"] != "box" and project.code != before.code
+    return not is_declared and not has_new_code and service == before.services[name]
 
 
 def _expected(project: Project, compose: Seen, before: Seen, completed: set[str]) -> Seen:

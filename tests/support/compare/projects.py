@@ -27,7 +27,7 @@ __all__ = ["MACHINES", "compare", "generate", "observe", "smaller", "text"]
 
 MACHINES = 3
 _UP = "compose up -d --build --wait --remove-orphans --pull never"
-_DEPLOY = "stack deploy --build --resolve-image never"
+_DEPLOY = "stack deploy --verbose --build --resolve-image never"
 _TASK = "com.docker.swarm.task.id"
 _PORTS = itertools.cycle(range(10_000, 20_000))
 
