@@ -1,0 +1,2 @@
+CREATE USER gitea PASSWORD 'gitea';
+CREATE DATABASE gitea OWNER gitea;

@@ -1,0 +1,5 @@
+services:
+  proxy:
+    ports: !reset []
+    deploy:
+      labels: {shoal.route: "forge.test:80"}
