@@ -57,7 +57,7 @@ def load_stand_ins(cluster):
         cluster.load(image(name, tools, ["true"]))
     cluster.load(*(images.web_archive(cluster.directory, version) for version in (1, 2)))
     for machine in cluster.machines:
-        for name in ("nginx", "train:1", "vpn:1", "agent:1"):
+        for name in ("nginx", "nginx:1.28-alpine", "train:1", "vpn:1", "agent:1"):
             machine.api.post(f"/images/web:1/tag?repo={name}")
 
 
@@ -100,9 +100,10 @@ def remove_services(lab, wanted):
 def write_files(page, directory):
     key = routes.certificate("app.example.com").decode()
     files = FILES | {"fullchain.pem": key, "privkey.pem": ""}
-    if found := re.search(r"^    services:\n(    .+\n)+", manual.PAGES[page].read_text(), re.M):
+    blocks = re.findall(r"^    services:\n(?:    .+\n)+", manual.PAGES[page].read_text(), re.M)
+    for name, block in zip(("compose.yaml", "shoal.yaml"), blocks, strict=False):
         # The lab's images listen on port 80.
-        files["compose.yaml"] = found[0].replace("app.example.com:8000", "app.test:80")
+        files[name] = re.sub(r"app\.example\.com:\d+", "app.test:80", block)
     (directory / "web").mkdir()
     for name, text in files.items():
         (directory / name).write_text(text)

@@ -56,6 +56,11 @@ BEFORE = {
         "shoal build --secret": "ssh-agent -a $SSH_AUTH_SOCK >/dev/null 2>&1",
         "shoal build --platform": r"printf 'FROM scratch\nCOPY new.txt /' >Dockerfile",
     },
+    "compose-projects": {
+        "shoal stack plan": "for file in nginx.conf init.sql db.env; do echo >$file; done",
+        "shoal stack deploy -m": "echo 'gzip on;' >nginx.conf",
+        "shoal service exec": "tar -cf uploads.tar new.txt",
+    },
     "deployments": {
         "shoal stack deploy": "echo '#!/bin/sh' >python;"
         " echo COPY --chmod=755 python /bin/ >>Dockerfile",
