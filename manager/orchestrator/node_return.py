@@ -6,6 +6,8 @@ makes the node ready: after it, the node gets its assignments, and the scheduler
 for the successors.
 """
 
+import datetime as dt
+
 from msgspec.structs import replace
 
 from common.model.node import Availability, Node
@@ -14,7 +16,7 @@ from common.model.task import Task, TaskState
 from common.model.volume import ClusterVolume
 from manager.control.chunked import by_age
 from manager.orchestrator.jobs import iteration
-from manager.orchestrator.reconcile_state import goal, is_active, is_unassigned, key_of
+from manager.orchestrator.reconcile_state import goal, has_exited, is_active, is_unassigned, key_of
 from manager.orchestrator.update import before_pause
 from manager.specs import constraint
 from manager.specs.local_volumes import has_local_data
@@ -45,11 +47,7 @@ def keep_tasks(tx: Tx, node: Node) -> None:
         service = tx.get(Service, task.service_id)
         if service is None or not _is_wanted(tx, service, task, node):
             continue
-        successors = [
-            other
-            for other in tx.find(Task, slot=(service.id, key_of(task)))
-            if is_active(other) and other.job_iteration == task.job_iteration
-        ]
+        successors = _successors(tx, task, since)
         # A task of a global service has no successor. In other services, the slot is then unused.
         if (successors or not task.slot) and all(_gives_way(s, task, node) for s in successors):
             for successor in successors:
@@ -60,6 +58,15 @@ def keep_tasks(tx: Tx, node: Node) -> None:
             tx.put(replace(task, desired_state=goal(service)))
 
 
+def _successors(view: View, task: Task, since: dt.datetime) -> list[Task]:
+    """Return the tasks that replace `task`, or those on which the restart policy has given up."""
+    slot = view.find(Task, slot=(task.service_id, key_of(task)))
+    active = [one for one in slot if is_active(one) and one.job_iteration == task.job_iteration]
+    if active or task.job_iteration is not None:
+        return active
+    return [one for one in slot if one.created_at >= since and has_exited(one)]
+
+
 def _gives_way(successor: Task, task: Task, node: Node) -> bool:
     """Whether it is better to keep `task`, whose `node` returns, than to wait for `successor`."""
     if is_unassigned(successor):
@@ -68,7 +75,8 @@ def _gives_way(successor: Task, task: Task, node: Node) -> bool:
         return False  # the successor may have written already, so its files count
     # A node that said that it shuts down has stopped its containers.
     has_kept_running = node.status.awaited_until is not None and task.status.boot_id == node.boot_id
-    return has_kept_running and successor.status.state < task.status.state
+    has_failed = successor.status.state in (TaskState.FAILED, TaskState.REJECTED)
+    return has_kept_running and (has_failed or successor.status.state < task.status.state)
 
 
 def _is_wanted(view: View, service: Service, task: Task, node: Node) -> bool:
