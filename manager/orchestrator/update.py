@@ -195,8 +195,8 @@ def parallelism(service: Service) -> int:
 
 def waiting(context: ServiceContext, slots: Iterable[Slot]) -> Iterator[Key]:
     """Return the keys of the slots that the update still has to replace, the next one first."""
-    found = sorted((slot for slot in slots if _needs_update(context, slot)), key=_runs)
-    return (slot.key for slot in found)
+    found = (slot for slot in slots if _needs_update(context, slot))
+    return (slot.key for slot in sorted(found, key=lambda slot: _runs(context, slot)))
 
 
 def needs(context: ServiceContext, tasks: Iterable[Task]) -> bool:
@@ -244,7 +244,7 @@ def advance(
         free = 0
     waits = context.update_waits_for if waiting else ""
     service = _with_wait_reason(service, waits or _without_place(context, task_plan, busy))
-    for slot in sorted(waiting, key=_runs)[:free]:
+    for slot in sorted(waiting, key=lambda slot: _runs(context, slot))[:free]:
         _replace(context, task_plan, slot, start_first=starts_first(service))
     if waiting or busy or task_plan.is_part or any(_needs_update(context, s) for s in unheard):
         return service
@@ -643,9 +643,12 @@ def _dirty(context: ServiceContext, task: Task) -> bool:
     return is_dirty(context.service, task, context.node(task.node_id))
 
 
-def _runs(slot: Slot) -> bool:
-    """Whether `slot` has a running task.
+def _runs(context: ServiceContext, slot: Slot) -> bool:
+    """Whether `slot` has a running task on a node that is not down.
 
     Slots without one are updated first, because this interrupts nothing.
     """
-    return any(task.status.state is TaskState.RUNNING for task in slot.active)
+    return any(
+        task.status.state is TaskState.RUNNING and not node_is_down(context.node(task.node_id))
+        for task in slot.active
+    )
