@@ -261,7 +261,7 @@ ROWS = {
     "path": Row(
         title="a node loses its path to the leader",
         act=_lose_path,
-        kinds=("page", "local pool", "local new", "solo", "port"),
+        kinds=("page", "local pool", "local new", "solo pool", "port"),
         outcomes=(promises.no_request_fails,),
         nodes=("m3",),
         on_swarm=True,

@@ -19,7 +19,9 @@ def archives() -> list[Path]:
 
 def site(release: int) -> dict[str, Any]:
     """Return the main stack. A new release changes `web` and `front`."""
-    settings = {"PGHOST": "db", "PGUSER": "postgres", "PGPASSWORD": "lab", "RELEASE": str(release)}
+    login = {"PGHOST": "db", "PGUSER": "postgres", "PGPASSWORD": "lab"}
+    settings = login | {"RELEASE": str(release)}
+    solo = _app(START_S, labels=_route("solo"))
     web = _app(0, replicas=3, placement={"max_replicas_per_node": 1}, labels=_route("web"))
     front = _app(0, mode="global") | {
         "ports": [{"target": 8000, "published": FRONT_PORT, "mode": "host"}],
@@ -29,7 +31,7 @@ def site(release: int) -> dict[str, Any]:
         "data",
         web=web | {"environment": settings},
         front=front | {"environment": settings},
-        solo=_app(START_S, labels=_route("solo")) | {"ports": [f"{SOLO_PORT}:8000"]},
+        solo=solo | {"environment": login, "ports": [f"{SOLO_PORT}:8000"]},
         db={
             "image": "postgres:17",
             # Each request that waits for the end of a fault has a connection of its own.

@@ -22,6 +22,7 @@ KINDS = {
     "pool": (80, "web.test/pool", "1"),
     "new": (80, "web.test/new", "1"),
     "solo": (80, "solo.test", ""),
+    "solo pool": (80, "solo.test/pool", "1"),
     "port": (SOLO_PORT, "solo.test", ""),
     "local pool": (FRONT_PORT, "front/pool", "1"),
     "local new": (FRONT_PORT, "front/new", "1"),

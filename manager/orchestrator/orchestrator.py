@@ -28,7 +28,7 @@ from common.model.service import Service
 from common.model.task import Task, TaskState
 from manager.control.chunked import STEP, for_each_in_chunks, sorted_by_age
 from manager.control.loop import PlaceTasks, leave_to_scheduler
-from manager.orchestrator import absent_nodes, dependencies, handover, restart, update
+from manager.orchestrator import absent_nodes, dependencies, handover, lost_paths, restart, update
 from manager.orchestrator.conflicts import check_way_back
 from manager.orchestrator.dependency_index import DependencyIndex
 from manager.orchestrator.global_services import GlobalMode
@@ -393,6 +393,8 @@ def _plan(
         for task in task_plan.tasks():
             task_plan.desire(task, TaskState.REMOVE)
         return context.service
+    if spared := lost_paths.spared_tasks(context, task_plan, view):
+        context = dataclasses.replace(context, spared=context.spared | spared)
     mode = MODES[context.service.spec.mode.name]
     if context.service.run_skipped:
         # Ended tasks stay for their logs, and a migration is not stopped in the middle.

@@ -41,7 +41,7 @@ class ServiceContext:
       from before the update; None if that spec cannot be used any more
     - `is_unplaced`: True if an update is in progress, and no task that should run has a node
     - `lacks_node`: True if an update is in progress, and a node that suits the service is away
-    - `spared`: ids of the tasks that stay on a drained node for now (see `handover.py`)
+    - `spared`: ids of the tasks that are not evicted for now (`handover.py`, `lost_paths.py`)
     """
 
     service: Service
@@ -252,21 +252,11 @@ def must_evict(context: ServiceContext, task_plan: TaskPlan, node: Node | None) 
     """
     if not node_is_drained(node) or (is_proxy(context.service.spec) and not node_is_down(node)):
         return False
-    if node is not None and _is_job_in_reach(context.service, node):
-        return False
     end = eviction_time(context, node)
     if end is None or (node is not None and node.spec.availability is Availability.DRAIN):
         return True
     task_plan.wake(end)
     return False
-
-
-def _is_job_in_reach(service: Service, node: Node) -> bool:
-    """Whether `service` is a job that would run twice, because only the leader has lost `node`."""
-    has_user_decided = (
-        LOSS_GRACE in service.spec.labels or node.spec.availability is Availability.DRAIN
-    )
-    return service.spec.mode.is_job and bool(node.status.reached_by) and not has_user_decided
 
 
 def has_stopped(task: Task, node: Node | None) -> bool:

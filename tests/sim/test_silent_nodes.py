@@ -8,12 +8,13 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from common.errors import NotFound
 from common.model.cluster import Cluster, DispatcherConfig
 from common.model.extension_labels import LOSS_GRACE
 from common.model.mounts import Mount
 from common.model.node import Node, NodeState, NodeStatus
-from common.model.service import ReplicatedJob, ServiceMode
-from common.model.task import SECOND, ContainerSpec, Task, TaskState
+from common.model.service import ReplicatedJob, Service, ServiceMode, UpdateConfig
+from common.model.task import SECOND, ContainerSpec, RestartPolicy, Task, TaskState
 from common.protocol.dispatcher import Manager, Redirect
 from common.protocol.path_checks import PathCheck, PathReport
 from tests.support import build
@@ -22,6 +23,7 @@ from tests.support.cluster_chaos import ClusterWorld, live
 
 S = TaskState
 JOB = ServiceMode(replicated_job=ReplicatedJob(max_concurrent=3, total_completions=3))
+STOP_FIRST = UpdateConfig(parallelism=1, order="stop-first")
 DATA = (Mount(source="data", target="/data"),)
 
 
@@ -150,6 +152,36 @@ async def test_a_node_that_returns_before_the_successor_runs_keeps_its_task(
     assert len(list(live(world))) == 3 + replicas
 
 
+@pytest.mark.parametrize("attempts", [0, 1])
+async def test_a_node_that_returns_keeps_a_task_whose_successors_fail(
+    world: World, attempts: int
+) -> None:
+    task = await world.deploy("web", restart=RestartPolicy(max_attempts=attempts))
+    for machine in world.machines:
+        machine.engine.pull_error = NotFound("no such image")
+    world.home(task).silence(True)
+    await asyncio.sleep(24)
+    assert bool(world.successor(task)) == (not attempts)
+    world.home(task).silence(False)
+    await asyncio.sleep(30)
+    assert (world.seen(task), world.successor(task)) == ({True}, None)
+
+
+async def test_an_update_begins_with_the_replica_on_a_silent_node(world: World) -> None:
+    id = (await world.deploy("web", replicas=2, update=STOP_FIRST)).service_id
+    working, silent = sorted(world.store.view().find(Task, service_id=id), key=lambda t: t.slot)
+    may_start = world.hold_starts()
+    world.home(silent).silence(True)
+    await asyncio.sleep(4)
+    old = world.store.view().get(Service, id)
+    template = replace(old.spec.task_template, force_update=1)
+    await world.services.update(id, old.version.index, replace(old.spec, task_template=template))
+    await asyncio.sleep(5)
+    assert world.seen(working) == {True}
+    assert world.successor(silent)
+    may_start.set()
+
+
 async def test_a_task_with_files_gives_way_once_its_successor_has_a_node(world: World) -> None:
     task = await world.deploy("db", mounts=DATA, labels={"shoal.volumes": "anywhere"})
     may_start = world.hold_starts()
@@ -191,6 +223,18 @@ async def test_a_job_is_not_repeated_while_another_node_reaches_it(world: World)
     assert world.successor(task) is None
     world.reached.clear()
     await world.until(lambda: world.successor(task), 3)
+
+
+async def test_clients_stay_beside_a_database_that_only_the_leader_has_lost(world: World) -> None:
+    db = await world.deploy("db", mounts=DATA, labels={"shoal.volumes": "home"})
+    id = (await world.deploy("web", replicas=3)).service_id
+    [web] = (t for t in world.store.view().find(Task, service_id=id) if t.node_id == db.node_id)
+    world.reached = {world.home(db).number}
+    world.home(db).silence(True)
+    await asyncio.sleep(60)
+    assert world.successor(web) is None
+    world.reached.clear()
+    await world.until(lambda: world.successor(web), 3)
 
 
 async def test_an_agent_follows_a_redirect_to_the_leader_that_closed_its_session(
