@@ -244,7 +244,7 @@ def node_problems(view: View, node: Node) -> Iterator[Problem]:
                 *filter(None, (node.status.message, volumes)),
                 *(f"its last warning: {one}" for one in (*full, *others)[:REASONS_MAX]),
             ),
-            tried="its tasks run on other nodes, where the services allow that",
+            tried="its tasks move to other nodes, as soon as their services allow that",
             remedy=start(node)
             + ". If it is permanently gone: "
             + (_KEEP if kept else _removal(view, node)),
