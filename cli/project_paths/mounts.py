@@ -5,7 +5,7 @@ import posixpath
 from collections.abc import Iterator, Mapping, Sequence
 
 from cli.project_paths.decisions import Deployed, unique_name
-from cli.project_paths.uses import Use, is_named_like_file, parents_of
+from cli.project_paths.uses import Use, is_copy_writable, is_named_like_file, parents_of
 from common.compose.containers import Spec, compact
 from common.compose.stack_labels import Decision
 from common.compose.translations import container_of
@@ -69,7 +69,7 @@ def rewrite(
             kind=decision.kind,
             target=str(target),
             source=use.path,
-            read_only=decision.kind == "copy" and not use.is_writable,
+            read_only=decision.kind == "copy" and not is_copy_writable(use, decision),
             secrets=tuple(names),
         )
         _add_entry(use.service, entry)

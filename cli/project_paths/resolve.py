@@ -18,6 +18,7 @@ from cli.project_paths.uses import (
     binds_of,
     database_directories,
     find_uses,
+    is_copy_writable,
     may_be_saved,
     parents_of,
 )
@@ -300,8 +301,10 @@ class _Paths:
                 text += f"; if it is only read, :ro and {flag(path, 'copy')} free it from its node"
         elif decision.is_file:
             text = "file, sent with the deployment"
-            if any(use.is_writable for use in self._uses[path]):
+            if any(is_copy_writable(use, decision) for use in self._uses[path]):
                 text += f"; what a task writes to it is not kept without {flag(path, 'volume')}"
+            elif any(use.is_writable for use in self._uses[path]):
+                text += f"; read-only without {flag(path, 'volume')}"
         else:
             text = f"read-only directory, with {contents}"
         if files.unsent and decision.choice:

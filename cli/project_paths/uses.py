@@ -11,6 +11,7 @@ from common.compose.containers import Spec
 from common.compose.paths import RelativeSource
 from common.compose.problems import Keys
 from common.compose.project import Project
+from common.compose.stack_labels import Decision
 from common.compose.translations import container_of
 from common.model.extension_labels import AUTOSCALE, VOLUMES
 from common.model.task import ContainerSpec
@@ -74,6 +75,7 @@ _CODE = ".css .html .js .lua .php .py .rb .sh .sql .template .tmpl .txt"
 _OTHER = ".crt .db .env .key .log .pem .sock .sqlite .sqlite3 /Caddyfile htpasswd"
 _STATE = ".db .log .sqlite .sqlite3 acme.json /data.json /db.json /state.json"
 _SAVED = ".cfg .csv .env .ini .json .php .properties .toml .txt .xml .yaml .yml"
+_SCRIPTS_AND_KEYS = ".sh .bash .py .rb .crt .key .pem keyfile entrypoint"
 _HANDWRITTEN = ".cnf .conf .css .html .js .lua .py .rb .sh .sql .template .tmpl"
 
 
@@ -85,6 +87,16 @@ def is_handwritten(path: str) -> bool:
     return path.endswith(tuple(_HANDWRITTEN.split()))
 
 
+def is_copy_writable(use: Use, decision: Decision) -> bool:
+    """Whether a task may change its own copy of a file, which ends with the task.
+
+    A write had better fail than be lost. But nothing is saved in scripts and keys, and entrypoints
+    often change their mode or owner.
+    """
+    is_harmless = use.path.endswith(tuple(_SCRIPTS_AND_KEYS.split()))
+    return use.is_writable and (is_harmless or decision.choice == "copy")
+
+
 def may_be_saved(uses: Sequence[Use], directories: Sequence[Use]) -> bool:
     """Whether a program may save its settings in a file, and a volume for that costs nothing.
 
@@ -92,20 +104,24 @@ def may_be_saved(uses: Sequence[Use], directories: Sequence[Use]) -> bool:
     only for a single task that has a volume anyway. `directories`: the stack's writable ones.
     """
     use, replicated = uses[0], uses[0].service.get("Mode", {}).get("Replicated")
-    has_volume = any(one.service is use.service for one in directories) or any(
-        one.get("Type") == "volume"
+    volumes = [one.mount for one in directories if one.service is use.service] + [
+        one
+        for one in container_of(use.service)["Mounts"]
+        if one.get("Type") == "volume"
         and one.get("Source")
         and not one.get("VolumeOptions", {}).get("DriverConfig")
-        for one in container_of(use.service)["Mounts"]
-    )
+    ]
+    target = PurePosixPath(use.mount["Target"])
+    is_saved = use.path.endswith(tuple(_SAVED.split())) and "etc" not in target.parts
+    # Entrypoints run `chown -R` on their data directory, which fails at a read-only file.
+    is_in_data = any(target.is_relative_to(one["Target"]) for one in volumes)
     return (
-        has_volume
+        bool(volumes)
         and all(one.service is use.service for one in uses)
         and replicated is not None
         and replicated.get("Replicas", 1) <= 1
         and not use.service.get("Labels", {}).keys() & {AUTOSCALE, VOLUMES}
-        and use.path.endswith(tuple(_SAVED.split()))
-        and "/etc/" not in use.mount["Target"]
+        and (is_saved or is_in_data)
     )
 
 

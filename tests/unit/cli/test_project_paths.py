@@ -441,3 +441,21 @@ def test_an_edit_in_the_console_keeps_all_paths(cluster, ann):
 def test_a_wrong_flag_is_refused(cluster, ann, flag):
     with pytest.raises(Invalid, match=f"--path {flag}: "):
         cluster.deploy(ann, "./data:/d", flags=[flag])
+
+
+@pytest.mark.parametrize(
+    ("mount", "flags", "kind", "read_only"),
+    [
+        ("./a.conf:/etc/a.conf", (), "copy", True),
+        ("./a.conf:/etc/a.conf", ("./a.conf=copy",), "copy", False),
+        ("./a.conf:/etc/a.conf", ("./a.conf=volume",), "volume", False),
+        ("./a.conf:/data/a.conf", (), "volume", False),
+        ("./start.sh:/start.sh", (), "copy", False),
+        ("./start.sh:/start.sh:ro", (), "copy", True),
+    ],
+)
+def test_a_write_to_settings_is_kept_or_fails(cluster, ann, mount, flags, kind, read_only):
+    write(ann, {"a.conf": "a", "start.sh": "true"})
+    cluster.deploy(ann, mount, "./data:/data", flags=flags)
+    [file] = (one for one in project_mounts.of(cluster.container) if one.source != "./data")
+    assert (file.kind, file.read_only) == (kind, read_only)
