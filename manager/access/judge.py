@@ -57,7 +57,7 @@ def judge(before: View, after: View, events: Iterable[Event], caller: Caller) ->
             _check_is_new_run(old, new, caller)
         if new is not None:
             _check_content(references, old, new, caller)
-            _check_is_not_held(held, old, new, caller)
+        _check_is_not_held(held, old, new, caller)
         if isinstance(old, Service) and isinstance(new, Service):
             _check_succession(references, after, old, new, caller)
         names |= {one.spec.name.lower() for one in (old, new) if isinstance(one, Service | Secret)}
@@ -202,16 +202,21 @@ def _check_content(references: References, old: Object | None, new: Object, call
 
 
 def _check_is_not_held(
-    held: set[held_names.Name], old: Object | None, new: Object, caller: Caller
+    held: set[held_names.Name], old: Object | None, new: Object | None, caller: Caller
 ) -> None:
-    """Raise Forbidden if `new` gives one of the `held` names another meaning."""
-    if not isinstance(new, Part) or is_leaving(new):
+    """Raise Forbidden if the change gives one of the `held` names another meaning, or none."""
+    was, now = _unless_leaving(old), _unless_leaving(new)
+    part = now or was
+    if part is None or (was and now and was.spec == now.spec):
         return
-    is_same = isinstance(old, Part) and not is_leaving(old) and old.spec == new.spec
-    if not is_same and (type(new), new.spec.name.lower()) in held:
-        what = f"write {type(new).__name__.lower()} {new.spec.name}"
+    if (type(part), part.spec.name.lower()) in held:
+        what = f"change {type(part).__name__.lower()} {part.spec.name}"
         remedy = "try again when that has ended"
         raise refusal(caller, f"{what} while somebody else's deployment needs it", remedy)
+
+
+def _unless_leaving(object: Object | None) -> Part | None:
+    return object if isinstance(object, Part) and not is_leaving(object) else None
 
 
 def _check_succession(
@@ -258,6 +263,8 @@ def _check_bystander(
                     # Without its job, the label would mean whichever job gets that name next.
                     must_exist = late.label == BACKUP_BY and spec is service.spec
                     _check_fallback(references, after, user, late, must_exist, caller)
+                    if new is not None:
+                        _check_is_no_takeover(references, after, user, late, old, new, caller)
         made = {name(spec.name).lower() for name in (backup_name, restore_name)}
         for name in made & names if BACKUP_BY in spec.labels else ():
             found = after.find(Service, name=name)
@@ -283,7 +290,7 @@ def _check_is_no_takeover(
     new: Service | Secret,
     caller: Caller,
 ) -> None:
-    """Raise Forbidden unless `caller` may write `new`, which a label of `user` means now."""
+    """Raise Forbidden unless `caller` may make a label of `user` mean `new`, as it is now."""
     name, is_own = new.spec.name, caller.has_stack(stack_of(view, user))
     is_same_name = old is not None and old.spec.name.lower() == name.lower()
     if late.label not in late_names.POWERFUL:
@@ -303,7 +310,7 @@ def _check_is_no_takeover(
     elif not _could_deploy(references, view, user, caller):
         raise Forbidden(
             f"service {user.spec.name} has rights from an admin, and its label {late.label} would "
-            f"mean {name}; so {caller.name} may not write that: choose another name"
+            f"mean {name}; so {caller.name} may not make this change"
         )
 
 

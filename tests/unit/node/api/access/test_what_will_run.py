@@ -286,3 +286,33 @@ async def test_a_build_on_a_manager_that_cannot_confirm_its_name_is_deployed(api
     await create(api, service("rival_x", "rival", Image=f"shoal.invalid/rival_x@{theirs}"))
     assert (await api.deploy(service(Image=f"shoal.invalid/shop_new@{theirs}")))[0] == 404
     assert (await api.deploy(service(Image=f"shoal.invalid/shop_new@{built}")))[0] == status
+
+
+async def test_no_removal_hands_an_admins_volume_to_another_job(api):
+    db = service("shop_db", labels=backed_up("keeper"), **HOST_VOLUME)
+    await create(api, service("shop_keeper") | JOB, db)
+    assert (await api.deploy(service("keeper") | JOB))[0] == 201
+    assert (await api.call("deploy", "DELETE", "/services/shop_keeper"))[0] == 403
+    assert (await api.call("deploy", "DELETE", "/shoal/stacks/shop"))[0] < 300
+
+
+async def test_no_removal_chooses_the_password_of_an_admins_service(api):
+    labels = {"shoal.route": "admin.test:80", "shoal.route.password": "key"}
+    body = stack("shop") | {"Services": [service("shop_admin", labels=labels, **BIND)]}
+    await api.admin("POST", "/shoal/stacks/shop", body)
+    own = {"Name": "key", "Labels": {STACK: "shop"}, "Data": encoded("ci:second")}
+    assert (await api.call("deploy", "POST", "/secrets/create", own))[0] == 201
+    status, text = await api.call("deploy", "POST", "/shoal/stacks/shop", body | {"Secrets": [own]})
+    assert (status, "would mean key" in text) == (403, True), text
+
+
+async def test_no_removal_chooses_the_job_of_an_admins_held_service(api):
+    await create(api, service("shop_keeper") | JOB)
+    assert (await api.deploy(service("keeper") | JOB))[0] == 201
+    labels = backed_up("keeper") | {"shoal.depends_on": "migrate:completed"}
+    services = [service("shop_migrate") | JOB, service("shop_db", labels=labels, **HOST_VOLUME)]
+    body = {"Stack": stack("shop") | {"Services": services}}
+    await api.admin("POST", "/shoal/stacks/shop/deployments", body)
+    assert spec_of(api, "shop_db") is None
+    assert (await api.call("deploy", "DELETE", "/services/shop_keeper"))[0] == 403
+    assert (await api.call("deploy", "DELETE", "/shoal/stacks/shop"))[0] < 300
