@@ -188,6 +188,8 @@ def _check_content(references: References, old: Object | None, new: Object, call
     is_version = isinstance(new, Secret | Config) and new.data_version > 1
     if old is None and not is_version:
         references.check_name(what, name, new.spec.labels.get(STACK, ""))
+    if not is_leaving(new):
+        old = _unless_leaving(old)  # what comes back is judged like something new
     if isinstance(new, Service):
         if not (isinstance(old, Service) and _runs_the_same(old.spec, new.spec)):
             _check_service(references, new, caller)
@@ -274,11 +276,11 @@ def _check_bystander(
 
 
 def _is_written(before: View, object: Service | Secret) -> bool:
-    """Whether `object` is new, or a service that runs something else than before."""
+    """Whether `object` is new or back, or a service that runs something else than before."""
     if isinstance(object, Secret):
-        return before.get(Secret, object.id) is None
+        return _unless_leaving(before.get(Secret, object.id)) is None
     old = before.get(Service, object.id)
-    return old is None or not _runs_the_same(old.spec, object.spec)
+    return old is None or is_leaving(old) or not _runs_the_same(old.spec, object.spec)
 
 
 def _check_is_no_takeover(

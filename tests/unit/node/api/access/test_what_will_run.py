@@ -316,3 +316,16 @@ async def test_no_removal_chooses_the_job_of_an_admins_held_service(api):
     assert spec_of(api, "shop_db") is None
     assert (await api.call("deploy", "DELETE", "/services/shop_keeper"))[0] == 403
     assert (await api.call("deploy", "DELETE", "/shoal/stacks/shop"))[0] < 300
+
+
+async def test_no_earlier_password_of_a_foreign_route_comes_back(api):
+    def key(text):
+        labels = {STACK: "shop", "shoal.open_to": "rival"}
+        return {"Name": "shop_key", "Labels": labels, "Data": encoded(text)}
+
+    path = "/secrets/shop_key/versions"
+    await api.admin("POST", path, key("ann:changed"))
+    labels = {"shoal.route": "admin.test:80", "shoal.route.password": "shop_key"}
+    await create(api, service("rival_admin", "rival", labels))
+    status, text = await api.call("deploy", "POST", path, key("ann:never shown"))
+    assert (status, "protects a route of another stack" in text) == (403, True)
