@@ -358,5 +358,14 @@ def _check_service(references: References, service: Service, caller: Caller) -> 
 
 def _runs_the_same(old: ServiceSpec, new: ServiceSpec) -> bool:
     """Whether the change only scales, restarts or removes what an admin may have deployed."""
-    task = replace(new.task_template, force_update=old.task_template.force_update)
-    return replace(new, mode=old.mode, task_template=task) == old
+    return _normalize(replace(new, mode=old.mode)) == _normalize(old)
+
+
+def _normalize(spec: ServiceSpec) -> ServiceSpec:
+    """Drop the count of restarts, and sort the lists that Docker's client sorts in each update."""
+    if (container := spec.task_template.container_spec) is not None:
+        mounts = sorted(container.mounts, key=lambda mount: mount.target)
+        ulimits = sorted(container.ulimits, key=lambda limit: limit.name)
+        container = replace(container, mounts=tuple(mounts), ulimits=tuple(ulimits))
+    task = replace(spec.task_template, container_spec=container, force_update=0)
+    return replace(spec, task_template=task)

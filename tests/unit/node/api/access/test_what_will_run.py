@@ -329,3 +329,15 @@ async def test_no_earlier_password_of_a_foreign_route_comes_back(api):
     await create(api, service("rival_admin", "rival", labels))
     status, text = await api.call("deploy", "POST", path, key("ann:never shown"))
     assert (status, "protects a route of another stack" in text) == (403, True)
+
+
+async def test_another_order_of_mounts_and_ulimits_is_no_change(api):
+    mounts = [{"Type": "bind", "Source": path, "Target": path} for path in ("/b", "/a")]
+    limits = [{"Name": name, "Soft": 99, "Hard": 99} for name in ("nproc", "nofile")]
+    await create(api, service(Mounts=mounts, Ulimits=limits))
+
+    def restart(spec):
+        spec["TaskTemplate"]["ForceUpdate"] = 1
+        spec["TaskTemplate"]["ContainerSpec"].update(Mounts=mounts[::-1], Ulimits=limits[::-1])
+
+    assert (await api.update("deploy", "shop_new", restart))[0] == 200
