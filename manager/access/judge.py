@@ -237,6 +237,8 @@ def _check_succession(
             for found in allow_list.beyond_service(spec):
                 raise refusal(caller, f"use {found}")
             references.check_socket(spec)
+            references.check_network_drivers(spec)
+        references.check_volumes(old.spec)
         for spec in running if BACKUP_BEFORE in new.spec.labels else ():  # it is an exec
             references.check_service(replace(new, spec=spec))
     except (Forbidden, Hidden) as error:

@@ -82,6 +82,7 @@ class References:
         """Raise Forbidden or Hidden unless the caller may decide what runs in `service`."""
         stack, task = service.spec.labels.get(STACK, ""), service.spec.task_template
         container = task.container_spec or ContainerSpec()
+        self.check_network_drivers(service.spec)
         for what, name, found in self._named(service, container):
             if found is None or not may_use(self._after, self._caller, found, stack):
                 raise _not_found(what, name, stack)
@@ -89,11 +90,24 @@ class References:
             self.check_late_name(late, stack)
         for wish in task.networks:
             self._check_aliases(wish)
-        for mount in volume_mounts(task):
-            self._check_volume(mount, stack)
+        self.check_volumes(service.spec)
         if container.image not in self._caller.proven_images and self.needs_proof(container.image):
             self.claims.append(ImageClaim(container.image, pull_credentials.found(service, task)))
         self.check_socket(service.spec)
+
+    def check_network_drivers(self, spec: ServiceSpec) -> None:
+        """Raise Forbidden unless all networks of `spec` are overlays."""
+        for wish in spec.task_template.networks:
+            if wish.target in ON_EVERY_NODE:
+                raise refusal(self._caller, f"use the network {wish.target}")
+            network = self._after.get(Network, wish.target)
+            if network is not None and network.spec.driver not in ("", "overlay"):
+                raise refusal(self._caller, f"use a network of driver {network.spec.driver}")
+
+    def check_volumes(self, spec: ServiceSpec) -> None:
+        """Raise Forbidden unless the caller may mount all volumes of `spec`."""
+        for mount in volume_mounts(spec.task_template):
+            self._check_volume(mount, spec.labels.get(STACK, ""))
 
     def _named(
         self, service: Service, container: ContainerSpec
@@ -101,12 +115,8 @@ class References:
         """Yield the kind, the name and the object of everything that `service` refers to."""
         view, spec = self._after, service.spec
         for wish in spec.task_template.networks:
-            if wish.target in ON_EVERY_NODE:
-                raise refusal(self._caller, f"use the network {wish.target}")
             if wish.target != routes.NETWORK_ID:  # its tasks reach only the proxy
                 network = view.get(Network, wish.target)
-                if network is not None and network.spec.driver not in ("", "overlay"):
-                    raise refusal(self._caller, f"use a network of driver {network.spec.driver}")
                 yield "network", network.spec.name if network else wish.target, network
         for secret in container.secrets:
             yield "secret", secret.secret_name, view.get(Secret, secret.secret_id)

@@ -341,3 +341,12 @@ async def test_another_order_of_mounts_and_ulimits_is_no_change(api):
         spec["TaskTemplate"]["ContainerSpec"].update(Mounts=mounts[::-1], Ulimits=limits[::-1])
 
     assert (await api.update("deploy", "shop_new", restart))[0] == 200
+
+
+@pytest.mark.parametrize(
+    "right", [{"task": {"Networks": [{"Target": "host"}]}}, volume("rival_data")]
+)
+async def test_dropping_an_admins_right_opens_no_service(api, right):
+    await create(api, service(**right))
+    status, text = await api.update("deploy", "shop_new", lambda spec: spec.update(service()))
+    assert (status, "has rights from an admin" in text) == (403, True)
