@@ -65,4 +65,6 @@ def search(view: View, query: Query, reader: Caller | None) -> list[AuditRecord]
 def _may_see(reader: Caller | None, record: AuditRecord) -> bool:
     if reader is None or reader.is_admin:
         return True
-    return record.stack != "" and reader.has_stack(record.stack)
+    # Records about the cluster itself, or a node's containers and images, have no stack either.
+    may_have_stack = record.kind in ("service", "task", "network", "secret", "config", "volume")
+    return (record.stack != "" or may_have_stack) and reader.has_stack(record.stack)

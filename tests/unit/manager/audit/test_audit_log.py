@@ -106,7 +106,7 @@ async def test_records_are_in_the_entry_of_their_changes_and_have_the_stack() ->
         await api.services.create(replace(web("other"), labels={STACK: "blog"}))
     for stacks, names in (
         (("shop",), ["shop_a", "shop_b", "shop"]),
-        (("*",), ["shop_a", "shop_b", "shop", "other"]),
+        (("*",), ["shop_a", "shop_b", "shop", "web", "other"]),
         (("none",), []),
     ):
         reader = Caller(name="v", via="access", role=AccessRole.VIEW, stacks=stacks)
