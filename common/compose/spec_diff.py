@@ -58,7 +58,7 @@ def described(old: Any, new: Any) -> Iterator[str]:
     """
     for name, before, after in _differences(old, new):
         # A label may have the name Env, too, but its value is a text
-        if name == "Env" and isinstance(before or after, list):
+        if name == "Env" and isinstance(before or after, list | tuple):
             variables = dict.fromkeys(
                 line.partition("=")[0] for line in sorted({*(before or ())} ^ {*(after or ())})
             )
