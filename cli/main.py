@@ -50,10 +50,21 @@ class _Commands(click.Group):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Treat `help run` as `run --help`."""
         args = spelled_out(self, args)
+        if args[:1] == ["help"]:
+            args = [*self._command_path(ctx, args[1:]), "--help"]
         try:
-            return super().parse_args(ctx, [*args[1:], "--help"] if args[:1] == ["help"] else args)
+            return super().parse_args(ctx, args)
         except click.exceptions.NoSuchOption as error:
             raise _with_remedy(error, []) from None
+
+    def _command_path(self, ctx: click.Context, words: list[str]) -> list[str]:
+        """Return the words that name a command. After further ones, --help could be an argument."""
+        command: click.Command | None = self
+        for count, word in enumerate(words):
+            if not isinstance(command, click.Group) or word.startswith("-"):
+                return words[:count]
+            command = command.get_command(ctx, word)
+        return words
 
     def invoke(self, ctx: click.Context) -> Any:
         """Run the command, and improve its errors.
