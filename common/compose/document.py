@@ -87,6 +87,12 @@ def read(text: str, file: str, problems: Problems) -> list[dict[str, Any]]:
                 )
             for keys in walk.twice:
                 problems.add(keys, "is given twice; keep one")
+            for (first, second), keys in walk.merged_twice.items():
+                problems.note(
+                    keys,
+                    f"has << on lines {first} and {second} of {file}, and the first takes "
+                    "precedence; write one, as in <<: [*overrides, *defaults]",
+                )
             trees.append(tree)
     except yaml.MarkedYAMLError as error:
         raise Invalid(_place_and_cause(error, text, file)) from error
@@ -175,6 +181,7 @@ class _Walk:
     def __init__(self) -> None:
         self.lines: dict[Keys, int] = {}
         self.twice: list[Keys] = []
+        self.merged_twice: dict[tuple[int, int], Keys] = {}  # by the lines of both `<<`
         self._values = self._letters = 0
 
     def value(self, node: yaml.Node, keys: Keys) -> Any:
@@ -202,11 +209,16 @@ class _Walk:
     def _mapping(self, node: yaml.MappingNode, keys: Keys) -> dict[str, Any]:
         found: dict[str, Any] = {}
         merged: dict[str, Any] = {}
+        first_merge = 0
         for name_node, value_node in node.value:
             if not isinstance(name_node, yaml.ScalarNode):
                 raise _marked("a key has to be a text", name_node)
             name = str(name_node.value)
             if name == _MERGE and name_node.style is None:
+                line = name_node.start_mark.line + 1
+                if first_merge:
+                    self.merged_twice.setdefault((first_merge, line), keys)
+                first_merge = first_merge or line
                 self._merge(merged, value_node, keys)
                 continue
             here = (*keys, name)
