@@ -210,7 +210,8 @@ class _Walk:
         found: dict[str, Any] = {}
         merged: dict[str, Any] = {}
         first_merge = 0
-        for name_node, value_node in node.value:
+        # A key keeps the first line that is recorded for it, so merged values come last.
+        for name_node, value_node in sorted(node.value, key=lambda pair: pair[0].value == _MERGE):
             if not isinstance(name_node, yaml.ScalarNode):
                 raise _marked("a key has to be a text", name_node)
             name = str(name_node.value)
@@ -224,7 +225,8 @@ class _Walk:
             here = (*keys, name)
             if name in found:
                 self.twice.append(here)
-            self.lines[here] = name_node.start_mark.line + 1
+                del self.lines[here]
+            self.lines.setdefault(here, name_node.start_mark.line + 1)
             found[name] = self.value(value_node, here)
         return merged | found
 
