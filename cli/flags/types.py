@@ -228,6 +228,12 @@ def mount(value: str) -> dict[str, Any]:
         raise _bad_mount(value, "target is missing")
     if result["Type"] == "bind" and not result.get("Source"):
         raise _bad_mount(value, "a bind mount needs a source")
+    if result["Type"] == "volume" and result.get("Source") == "":
+        click.echo(
+            f"Warning: mount {value!r} has an empty source, so it gets an anonymous volume; "
+            "name a volume, or leave the source out",
+            err=True,
+        )
     return result
 
 
