@@ -14,12 +14,9 @@ from msgspec.structs import replace
 from cli.backups.kit_file import tidy
 from cli.daemon.errors import CliError
 from cli.flags import small_files
+from common.backup.addresses import S3, SFTP, SFTP_URL
 from common.model.backups import Repository
 
-_SFTP = (
-    re.compile(r"sftp://[^@/:]+@(?P<host>\[[^]]+\]|[^@/:]+)(?::(?P<port>\d+))?/.+"),
-    re.compile(r"sftp:[^@/:]+@(?P<host>[^@/:]+):.+"),
-)
 _OPEN_KEY = b"openssh-key-v1\0\0\0\0\x04none"  # the start of a key whose cipher is "none"
 _S3_VARIABLES = "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
 
@@ -35,7 +32,7 @@ def check_address(address: str) -> None:
             "the address must not contain a password, because it is shown and logged. For S3, set "
             f"{_S3_VARIABLES}; for SFTP, give --ssh-key FILE"
         )
-    is_known = re.match(r"/|s3:(https?://)?[^/:]+(:\d+)?/[^/]", address) or _sftp_host(address)
+    is_known = address.startswith("/") or S3.fullmatch(address) or _sftp_host(address)
     if not is_known or not address.isprintable() or address != address.strip():
         raise CliError(
             "the address must be s3:https://HOST/BUCKET, sftp:USER@HOST:PATH, "
@@ -96,9 +93,9 @@ def _with_s3_key(known: Repository) -> Repository:
 
 def _sftp_host(address: str) -> str:
     """Return the server of an SFTP address as known_hosts names it, or "" for other addresses."""
-    for pattern in _SFTP:
+    for pattern in (SFTP_URL, SFTP):
         if found := pattern.fullmatch(address):
-            host, port = found["host"].strip("[]"), found.groupdict().get("port")
+            host, port = found["host"].strip("[]").lower(), found.groupdict().get("port")
             return host if port in (None, "22") else f"[{host}]:{port}"
     return ""
 

@@ -7,20 +7,13 @@ import re
 from typing import NamedTuple
 from urllib.parse import unquote
 
+from common.backup.addresses import S3, SFTP, SFTP_URL
 from common.errors import Invalid
 from common.model.backups import Repository
 
 FILES = "/run/restic"  # in the container
 DIRECTORY = "/repository"  # where the container has a repository that is a directory
 
-_HOST = r"[A-Za-z0-9_][A-Za-z0-9_.-]*"
-_IPV6 = r"\[[0-9A-Fa-f:.]+\]"
-_USER = r"(?P<user>[A-Za-z0-9_][A-Za-z0-9_.@+-]*)"
-_S3 = re.compile(rf"s3:(https?://)?({_HOST}|{_IPV6})(:[0-9]{{1,5}})?/[^/?#@][^?#]*")
-_SFTP = re.compile(rf"sftp:{_USER}@(?P<host>{_HOST}):(?P<path>.+)")
-_SFTP_URL = re.compile(
-    rf"sftp://{_USER}@(?P<host>{_HOST}|{_IPV6})(:(?P<port>[0-9]{{1,5}}))?/(?P<path>[^?#]+)"
-)
 _KEY = re.compile(r"[!-~]+")
 _SSH_CONFIG = f"""\
 IdentityFile {FILES}/ssh_key
@@ -55,11 +48,11 @@ def access_to(repository: Repository) -> Access:
         pass
     elif address.startswith("/"):
         found = Access(("--repo", DIRECTORY), {}, {}, directory=address)
-    elif _S3.fullmatch(address):
+    elif S3.fullmatch(address):
         found = _s3(repository)
-    elif match := _SFTP_URL.fullmatch(address):
+    elif match := SFTP_URL.fullmatch(address):
         found = _sftp(repository, match, unquote(match["path"]), match["port"] or "22")
-    elif match := _SFTP.fullmatch(address):
+    elif match := SFTP.fullmatch(address):
         found = _sftp(repository, match, match["path"], "22")
     if found is None:  # the address is not shown, because a wrong one may contain a password
         raise Invalid(
