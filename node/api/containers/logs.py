@@ -1,6 +1,7 @@
 """Sends the logs of one container, or of a service's tasks on all nodes."""
 
 import contextlib
+import functools
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
@@ -24,6 +25,8 @@ from worker.engine.logs.logs import LogQuery
 
 if TYPE_CHECKING:
     from common.protocol.dispatcher import LogLine
+
+_ORIGINS_MAX = 10_000  # tasks that one stream remembers
 
 
 def tail(request: web.Request) -> int:
@@ -123,11 +126,13 @@ async def cluster_logs(
         tail=tail(request),
     )
     times, details = params.flag(request, "timestamps"), params.flag(request, "details")
+    # Docker's client looks up each origin that is new to it, and ends if that task is deleted.
+    origin = functools.lru_cache(_ORIGINS_MAX)(functools.partial(_origin, daemon))
     response = await start(request, output_type(request, tty))
     try:
         async with contextlib.aclosing(aclosing_generator(lines)) as source:
             async for line in source:
-                data = _prefix(daemon, line, times, details) + line.data
+                data = _prefix(line, times, origin(line.task_id) if details else "") + line.data
                 await response.write(data if tty else frame(line.stream, data))
     except Unavailable as error:
         return await _broken_off(request, response, error, tty=tty)
@@ -135,11 +140,11 @@ async def cluster_logs(
     return response
 
 
-def _prefix(daemon: Backend, line: "LogLine", times: bool, details: bool) -> bytes:
+def _prefix(line: "LogLine", times: bool, origin: str) -> bytes:
     """Return the text before a log line: its time and its task, if the client asked for them."""
     parts = [timestamp(line.time_ns)] if times else []
-    if details:
-        parts.append(",".join(filter(None, (_origin(daemon, line.task_id), line.details))))
+    if origin:
+        parts.append(",".join(filter(None, (origin, line.details))))
     return "".join(f"{part} " for part in parts).encode()
 
 

@@ -57,3 +57,24 @@ async def test_interrupted_logs_of_a_service_end_with_the_error() -> None:
     async with TestClient(TestServer(app)) as client:
         answer = await client.get("/", params={"stdout": "1"})
         assert await answer.read() == b"\1\0\0\0\0\0\0\4one\n" + b"\3\0\0\0\0\0\0\4gone"
+
+
+async def test_a_line_keeps_its_origin_after_its_task_is_deleted() -> None:
+    tasks = {"t": SimpleNamespace(node_id="n", service_id="s")}
+
+    async def logs(**_: Any) -> AsyncIterator[ClusterLine]:
+        for time_ns in (1, 2):
+            yield ClusterLine(task_id="t", stream=1, time_ns=time_ns, data=b"one\n")
+            tasks.clear()
+
+    api = SimpleNamespace(tasks=SimpleNamespace(peek=tasks.get))
+    manager = SimpleNamespace(dispatcher=SimpleNamespace(logs=logs), api=api)
+
+    async def serve(request: web.Request) -> web.StreamResponse:
+        return await cluster_logs(request, cast(Any, SimpleNamespace(manager=manager)), tty=True)
+
+    app = web.Application()
+    app.router.add_get("/", serve)
+    async with TestClient(TestServer(app)) as client:
+        answer = await client.get("/", params={"stdout": "1", "details": "1"})
+        assert (await answer.read()).count(b"node.id=n,com.docker.swarm.service.id=s,") == 2
