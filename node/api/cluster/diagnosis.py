@@ -12,7 +12,6 @@ from common.clock import Clock
 from common.model.caller import acting_as, restricted_caller
 from common.model.node import Node
 from common.model.service import Service
-from common.model.task import Task
 from common.protocol.usage_history import STEP_S, UsageSeries
 from node.api.cluster.services import leading_manager
 from node.api.server.backend import Backend
@@ -82,8 +81,8 @@ class DiagnosisRoutes:
             found = await manager.usage_of(view.find(Node))
             return json_response({id: _shown(series) for id, series in found.items()})
         wanted = manager.api.services.get(service)
-        ids = {task.node_id for task in view.find(Task, service_id=wanted.id)}
-        found = await manager.usage_of([n for n in view.find(Node) if n.id in ids], wanted.id)
+        # Any node may have run tasks that are deleted by now.
+        found = await manager.usage_of(view.find(Node), wanted.id)
         return json_response(_shown(total([*found.values()])))
 
     async def watch(self, request: web.Request) -> web.StreamResponse:
