@@ -55,7 +55,9 @@ class Errors:
         self._seen = {key: _Seen(now, LASTING_S) for one in told for key in (one, _subject(one))}
 
     def see(self, problems: Iterable[Problem], now: float) -> None:
-        self._present = {_key(one): one for one in problems if one.severity == "error"}
+        # The expiry of a client certificate never becomes an error: only its holder is locked out.
+        urgent = (one for one in problems if one.severity == "error" or one.kind == "access")
+        self._present = {_key(one): one for one in urgent}
         for key in {*self._present, *map(_subject, self._present)}:
             if (seen := self._seen.get(key)) is None:
                 self._seen[key] = _Seen(now)
@@ -65,7 +67,8 @@ class Errors:
             seen.last = now
         self._seen = {key: seen for key, seen in self._seen.items() if now - seen.last < QUIET_S}
         self._now = now
-        if any(self._has_lasted(_subject(key)) for key in self._present):
+        errors = (key for key, one in self._present.items() if one.severity == "error")
+        if any(self._has_lasted(_subject(key)) for key in errors):
             self._well_from = now + QUIET_S
 
     def see_nothing(self, now: float) -> None:
@@ -106,7 +109,7 @@ class Errors:
             for key in keys
             if key in self._seen or (_subject(key) in self._seen and _subject(key) not in current)
         )
-        lines = [f"error {one.name}: {one.text}" for one in new.values()]
+        lines = [f"{one.severity} {one.name}: {one.text}" for one in new.values()]
         lines += [f"ended: {name} has had no error for {QUIET_S / 60:g} minutes" for name in ended]
         return News(tuple(lines), tuple(kept), new)
 
@@ -116,7 +119,7 @@ def message(sender: str, lines: Sequence[str]) -> str:
     shown = [_line(line) for line in lines[:LINES_MAX]]
     if len(lines) > LINES_MAX:
         shown.append(f"… and {len(lines) - LINES_MAX} more")
-    if any(line.startswith("error") for line in lines):
+    if any(line.startswith(("error", "warning")) for line in lines):
         shown.append("For reasons and remedies, run: shoal why")
     return "\n".join([_line(f"Shoal on {sender}"), *shown])
 

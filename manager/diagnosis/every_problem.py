@@ -12,6 +12,7 @@ from common.model.remedy import OR, command
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from manager.api.manager_status import ManagerInfo
+from manager.diagnosis.access_problems import access_problems
 from manager.diagnosis.backup_problems import backup_problems, backups_needed_by
 from manager.diagnosis.certificate_problems import certificate_problems, visit_problems
 from manager.diagnosis.crash_problems import crash_problems
@@ -86,6 +87,7 @@ def other_problems(
     """Yield the problems that depend on the time, or on other objects than nodes and tasks."""
     yield from crash_problems(view, history, now)
     yield from certificate_problems(view, now)
+    yield from access_problems(view, now)
     yield from deployment_problems(view, now)
     yield from volume_change_problems(view)
     yield from backup_problems(view, now)

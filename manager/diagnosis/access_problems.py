@@ -1,0 +1,28 @@
+"""Finds the client certificates of `shoal access` that expire soon. Does no I/O."""
+
+import datetime as dt
+from collections.abc import Iterator
+
+from common.model.access import Access
+from common.model.remedy import command
+from manager.diagnosis.problems import Problem
+from manager.store.view import View
+
+NOTICE = dt.timedelta(days=14)
+
+
+def access_problems(view: View, now: dt.datetime) -> Iterator[Problem]:
+    """Yield a warning for each. Those issued for less than the notice are meant to expire."""
+    for access in view.find(Access):
+        end = access.expires_at
+        if access.created_at < end - NOTICE <= now:
+            verb = "expires" if now < end else "expired"
+            yield Problem(
+                severity="warning",
+                kind="access",
+                id=access.id,
+                name=access.name,
+                text=f"the client certificate {verb} on {end:%Y-%m-%d}",
+                remedy="give its holder a new one if needed, and then run: "
+                + command("access", "rm", access.name),
+            )

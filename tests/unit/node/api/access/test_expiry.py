@@ -1,0 +1,34 @@
+"""Tests the warning about client certificates that expire."""
+
+import datetime as dt
+
+from common.model.access import Access, AccessRole
+from manager.alerts.news import Errors
+from manager.diagnosis.every_problem import other_problems
+
+
+async def test_why_and_alerts_warn_two_weeks_ahead_and_heartbeats_go_on(api):
+    [created] = {one.created_at for one in await add(api, ci=90, brief=7)}
+
+    def problems(days):
+        found = other_problems(api.store.view(), created + dt.timedelta(days=days))
+        return [one for one in found if one.kind == "access"]
+
+    assert problems(75) == []
+    assert ["expired on" in one.text for one in problems(91)] == [True]
+    errors = Errors(0, ())
+    for now in (0, 60):
+        errors.see(problems(77), now)
+    [line] = errors.news(()).lines
+    assert line.startswith("warning ci: the client certificate expires on")
+    assert errors.is_well
+
+
+async def add(api, **lifetimes):
+    def write(tx):
+        for name, days in lifetimes.items():
+            rights = {"role": AccessRole.VIEW, "stacks": ("*",), "fingerprint": name}
+            tx.put(Access(id=name, name=name, expires_at=tx.now + dt.timedelta(days), **rights))
+
+    await api.store.update(write)
+    return api.store.view().find(Access)
