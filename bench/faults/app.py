@@ -25,24 +25,23 @@ _PGRES_TUPLES_OK = 2
 libpq = ctypes.CDLL("libpq.so.5")
 libpq.PQconnectdb.restype = libpq.PQexec.restype = ctypes.c_void_p
 libpq.PQerrorMessage.restype = ctypes.c_char_p
-pool: queue.Queue[ctypes.c_void_p] = queue.Queue(2)  # idle connections
+# Requests wait for one of two connections. None stands for one that is not open.
+pool: queue.Queue[ctypes.c_void_p | None] = queue.Queue()
+pool.put(None)
+pool.put(None)
 
 
 def commit(*, pooled: bool) -> bytes:
     """Commit a transaction, and return the error, if there is one."""
-    connection = None
-    with contextlib.suppress(queue.Empty):
-        connection = pool.get_nowait() if pooled else None
-    connection = connection or ctypes.c_void_p(libpq.PQconnectdb(b""))
+    connection = (pool.get() if pooled else None) or ctypes.c_void_p(libpq.PQconnectdb(b""))
     result = ctypes.c_void_p(libpq.PQexec(connection, b"SELECT txid_current()"))
     is_done = libpq.PQresultStatus(result) == _PGRES_TUPLES_OK
     error = b"" if is_done else libpq.PQerrorMessage(connection) or b"no result"
     libpq.PQclear(result)
-    with contextlib.suppress(queue.Full):
-        if pooled and is_done:
-            pool.put_nowait(connection)
-            return b""
-    libpq.PQfinish(connection)
+    if error or not pooled:
+        libpq.PQfinish(connection)
+    if pooled:
+        pool.put(None if error else connection)
     return error
 
 

@@ -60,7 +60,8 @@ class Site:
                 if [self.machine_of(task) for task in self.wanted(service)] != [self.home]:
                     self.scale(service, 0)
                     self.scale(service, 1)
-            self.wait_running(JOB)
+            # Swarm sometimes starts two tasks for it.
+            wait_until(lambda: "running" in map(state, self.tasks(JOB)), "the job runs", 90, POLL_S)
         for service, count in REPLICAS.items():
             self.wait_running(service, count)
 
@@ -228,7 +229,8 @@ class SwarmSite(Site):
     has_visitors = False
 
     def deploy(self, stack: str, *flags: str) -> str:
-        project = stacks.site(1) | {"version": "3.8"}
+        project = stacks.site(1)
+        project["version"] = "3.8"
         for service in project["services"].values():
             service.pop("ports", None)
             service["deploy"] = service.get("deploy", {}) | {"endpoint_mode": "dnsrr"}
@@ -242,13 +244,13 @@ class SwarmSite(Site):
     def advises(self, *command: str) -> bool:
         return False
 
-    def _depose(self, leader: Machine) -> None:
-        """A restart of dockerd would end its containers, but a demoted leader hands over."""
-        self._update_node(leader, Role="worker")
-        self.wait_demoted(leader)
-        other = self.third if leader is not self.third else self.home
-        promote = ["docker", "--host", other.host, "node", "promote", leader.name]
-        wait_until(lambda: bool(other.exec(*promote)), f"{leader.name} is promoted", 60, 1)
+    def _elect(self, wanted: Machine) -> None:
+        """Give the leader the part of `wanted`. Swarm's database does not stay with its volume."""
+        wait_until(lambda: bool(self.cluster.leader()), "there is a leader", 60, POLL_S)
+        leader = self.cluster.leader()
+        swap = {wanted: leader, leader: wanted}
+        machines = (self.manager, self.home, self.third)
+        self.manager, self.home, self.third = (swap.get(one, one) for one in machines)
 
 
 def state(task: Task) -> str:

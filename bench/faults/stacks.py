@@ -34,11 +34,9 @@ def site(release: int) -> dict[str, Any]:
         solo=solo | {"environment": login, "ports": [f"{SOLO_PORT}:8000"]},
         db={
             "image": "postgres:17",
-            # Each request that waits for the end of a fault has a connection of its own.
-            "command": "postgres -c max_connections=300",
             "environment": {"POSTGRES_PASSWORD": "lab"},
             "volumes": ["data:/var/lib/postgresql/data"],
-            "healthcheck": {"test": "pg_isready -q -h 127.0.0.1 -U postgres", **_CHECKS},
+            "healthcheck": {"test": "pg_isready -q -t 25 -h 127.0.0.1 -U postgres", **_CHECKS},
         },
     )
 

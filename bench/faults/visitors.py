@@ -1,6 +1,7 @@
 """Visitors outside the cluster, and the record of what they saw."""
 
 import contextlib
+import itertools
 import select
 import socket
 import threading
@@ -28,6 +29,8 @@ KINDS = {
     "local new": (FRONT_PORT, "front/new", "1"),
     "blog": (80, "blog.test", ""),
 }
+# Sent in each fourth period only. Their logins all arrive at the end of a fault, and are expensive.
+_RARE = ("new", "local new")
 _WAYS_TO_SOLO = {
     "route": (80, "solo.test"),
     "port": (SOLO_PORT, "solo.test"),
@@ -83,7 +86,7 @@ def ask(cluster: Cluster, machine: Machine, kind: str) -> Answer:
 def send_requests(
     cluster: Cluster, machines: Sequence[Machine], kinds: Sequence[str], record: Record
 ) -> Iterator[None]:
-    """Send each kind of request to each machine in each period, however many still wait."""
+    """Send each kind of request to each machine at a steady rate, however many still wait."""
     stop = threading.Event()
     sent: list[Future[None]] = []
 
@@ -95,10 +98,12 @@ def send_requests(
         record.requests.append(Request(kind, machine.name, began, record.now(), failed, text))
 
     def repeat() -> None:
-        while not stop.is_set():
+        frequent = [kind for kind in kinds if kind not in _RARE]
+        for due in itertools.cycle([kinds, frequent, frequent, frequent]):
             now = record.now()
-            sent.extend(threads.submit(send, one, kind, now) for one in machines for kind in kinds)
-            stop.wait(PERIOD_S)
+            sent.extend(threads.submit(send, one, kind, now) for one in machines for kind in due)
+            if stop.wait(PERIOD_S):
+                return
 
     with ThreadPoolExecutor(1000) as threads:
         sender = threads.submit(repeat)
