@@ -7,6 +7,8 @@ import time
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
+import click
+
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError
 from cli.output import format as fmt
@@ -64,6 +66,7 @@ def wait_drained(
                 verb = "waits" if len(names) == 1 else "wait"
                 but = f", but {fmt.listed(names)} {verb}; see: shoal why" if names else ""
                 show.end(fmt.printable(f"{most} of {most} tasks have left: drained{but}"))
+                _warn_of_outages(client, node_id, names)
                 return
             if doing := _what(left, successors):
                 show.line(f"{most - len(left)} of {most} tasks have left: {doing}")
@@ -78,6 +81,16 @@ def wait_drained(
             )
             raise DrainTimeout(f"{what} after {timeout_s:g} s; the drain continues")
         pause(POLL_S)
+
+
+def _warn_of_outages(client: Client, node_id: str, waiting: list[str]) -> None:
+    """An error would end a script before it activates the node again, and prolong the outage."""
+    tasks = client.get("/tasks") if waiting else ()
+    running = [task for task in tasks if task["Status"]["State"] == "running"]
+    up = _services(client, [task for task in running if task["DesiredState"] not in _STOPPED])
+    for name in sorted(set(waiting) - up):
+        text = f"{name} is down: none of its tasks runs. To undo the drain: shoal node activate"
+        click.echo(fmt.printable(f"Warning: {text} {node_id}"), err=True)
 
 
 class _Successors:
@@ -170,7 +183,7 @@ def _age(task: Task) -> dt.datetime:
 
 
 def _services(client: Client, tasks: list[Task]) -> set[str]:
-    ids = {task["ServiceID"] for task in tasks}
+    ids = {task.get("ServiceID") for task in tasks}
     services = client.get("/services") if ids else ()
     return {service["Spec"]["Name"] for service in services if service["ID"] in ids}
 

@@ -228,3 +228,10 @@ def test_a_drain_fails_if_a_task_stays_because_its_dependency_keeps_failing(monk
         wanted=[*later, db_task(2, "new", "waits for service db (healthy)") | web],
     )
     assert "db.1 does not start on another node: exit 3" in str(result.exception)
+
+
+@pytest.mark.parametrize("state", ["running", "pending"])
+def test_a_drain_names_the_services_that_it_takes_down(monkeypatch, state) -> None:
+    tasks = [db_task(2, "pending", WAITS), db_task(3, state) | {"Slot": 2}]
+    result, _ = run(monkeypatch, "node", "drain", "--wait", "m3", wanted=tasks)
+    assert (result.exit_code, "db is down" in result.stderr) == (0, state == "pending")
