@@ -12,14 +12,15 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from common.model.node import Node
+from common.model.node import Availability, Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
-from manager.orchestrator import dependencies, restart
+from manager.orchestrator import dependencies, restart, update
 from manager.orchestrator.reconcile_state import (
     ServiceContext,
     Slot,
     TaskPlan,
+    eviction_time,
     is_active,
     is_unassigned,
     node_is_down,
@@ -43,12 +44,12 @@ def deferred_stops(
     tasks = [
         task
         for task in task_plan.tasks()
-        if _has_started(task) and _is_draining(context.node(task.node_id))
+        if _has_started(task) and _is_draining(context, task_plan, context.node(task.node_id))
     ]
     if not tasks:
         yield context
         return
-    if dependencies.runs_to_completion(view, service):
+    if dependencies.runs_to_completion(view, service) or _begins_update(context, task_plan):
         yield dataclasses.replace(context, spared=frozenset(task.id for task in tasks))
         return
     serving = [task for task in tasks if _may_keep_serving(view, service, task)]
@@ -81,8 +82,25 @@ def _has_started(task: Task) -> bool:
     return task.status.state in (TaskState.RUNNING, TaskState.STARTING) and is_active(task)
 
 
-def _is_draining(node: Node | None) -> bool:
-    return node_is_drained(node) and not node_is_down(node)
+def _is_draining(context: ServiceContext, task_plan: TaskPlan, node: Node | None) -> bool:
+    """Whether `node` is drained, and works or has been silent only for a moment."""
+    if node is None or node.spec.availability is not Availability.DRAIN:
+        return False
+    until, eviction = node.status.awaited_until, eviction_time(context, node)
+    if until and eviction and context.now < until:
+        task_plan.wake(min(until, eviction))
+        return True
+    return not node_is_down(node)
+
+
+def _begins_update(context: ServiceContext, task_plan: TaskPlan) -> bool:
+    """Whether this pass begins an update. Without one, nothing would watch the new spec fail."""
+    service = context.service
+    if service.spec.mode.replicated is None or service.update_status is not None:
+        return False
+    if begins := update.needs(context, task_plan.tasks()):
+        task_plan.wake(context.now + _RECHECK)
+    return begins
 
 
 def _may_keep_serving(view: View, service: Service, task: Task) -> bool:

@@ -253,7 +253,8 @@ def must_evict(context: ServiceContext, task_plan: TaskPlan, node: Node | None) 
     if not node_is_drained(node) or (is_proxy(context.service.spec) and not node_is_down(node)):
         return False
     end = eviction_time(context, node)
-    if end is None or (node is not None and node.spec.availability is Availability.DRAIN):
+    is_drained = node is not None and node.spec.availability is Availability.DRAIN
+    if end is None or (is_drained and not is_proxy(context.service.spec)):
         return True
     task_plan.wake(end)
     return False

@@ -1,15 +1,18 @@
 """Tests the order in which the tasks of a drained node stop, and their successors start."""
 
 import asyncio
+import datetime as dt
 
 import pytest
+from msgspec.structs import replace
 
 from common.model import routes
-from common.model.node import Availability, NodeState
+from common.model.node import Availability, Node, NodeState
 from common.model.service import UpdateConfig
 from common.model.task import RestartPolicy, TaskState
 from manager.api.tasks import Tasks
 from tests.support.fake_agents import running
+from tests.support.memory_proposer import LoopClock
 
 STOP_FIRST = UpdateConfig(order="stop-first")
 
@@ -118,3 +121,30 @@ async def test_a_failing_proxy_keeps_its_restart_delay_on_a_drained_node(full_wo
     await asyncio.sleep(5)
     attempts = Tasks(full_world.store).list({"node": ["n1"], "service": [routes.PROXY]})
     assert attempts[-1].start_after is not None
+
+
+@pytest.mark.parametrize("order", ["start-first", "stop-first"])
+async def test_a_broken_update_that_begins_with_a_drain_is_rolled_back(full_world, order):
+    policy = UpdateConfig(order=order, failure_action="rollback")
+    web = await create_on_n1(full_world, update=policy)
+    full_world.agents.fails["web:2"] = TaskState.FAILED
+    await full_world.leader.kill()
+    await full_world.update(web, image="web:2")
+    await full_world.node("n1", availability=Availability.DRAIN)
+    full_world.leader.start()
+    await full_world.state(web, "rollback_completed")
+    await full_world.all_running(web, 1, "web:1")
+
+
+async def test_a_draining_node_keeps_its_migration_and_proxy_through_a_hiccup(full_world):
+    migrate = await create_on_n1(full_world, "migrate", restart=RestartPolicy(condition="none"))
+    labels = {"shoal.depends_on": "migrate:completed", "shoal.route": "a.test:80"}
+    await full_world.create(labels=labels)
+    await drain(full_world, migrate, 10)
+    node, now = full_world.store.view().get(Node, "n1"), LoopClock().now()
+    until = now + dt.timedelta(seconds=10)
+    status = replace(node.status, state=NodeState.DOWN, down_since=now, awaited_until=until)
+    await full_world.put(replace(node, status=status))
+    for kept in (2, 0):
+        await asyncio.sleep(8)
+        assert sum(t.desired_state.to_run for t in full_world.tasks() if t.node_id == "n1") == kept
