@@ -42,7 +42,9 @@ def _problems(
             return
     elif latest.state != RUNNING and not held:
         return
-    again = "deploy again: " + command("stack", "deploy", latest.stack)
+    again = "deploy again, adding the same -f options as before: " + command(
+        "stack", "deploy", latest.stack
+    )
     back = (
         [f"go back to deployment {good.number}: " + command("stack", "rollback", latest.stack)]
         if good

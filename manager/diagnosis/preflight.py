@@ -65,6 +65,7 @@ def examine(view: View, stack: StackSpec, paths: Sequence[NodePaths]) -> Finding
     """`paths` says which nodes have the `needed_paths`. It is empty if they were not asked."""
     found, nodes = Findings(), _Nodes(view, stack.name, paths)
     deployed = {one.spec.name: one.spec for one in of_stack(view, stack.name, Service)}
+    found.risks += _dropped_routes(stack, deployed)
     without_socket = []
     for spec in filter(_has_tasks, stack.services):
         old = deployed.get(spec.name)
@@ -95,6 +96,19 @@ def examine(view: View, stack: StackSpec, paths: Sequence[NodePaths]) -> Finding
             f"--docker-socket {_socket_node(view, stack.name)}"
         )
     return found
+
+
+def _dropped_routes(stack: StackSpec, deployed: dict[str, ServiceSpec]) -> Iterator[str]:
+    """Routes are often in a second file, which is easy to forget."""
+    wishes = [extensions.parse_stored(spec) for spec in stack.services]
+    kept = {name for one in wishes for name in (*one.redirect, *(r.name for r in one.routes))}
+    for old in (deployed[spec.name] for spec in stack.services if spec.name in deployed):
+        for route in extensions.parse_stored(old).routes:
+            if route.name not in kept:
+                yield (
+                    f"{old.name} loses its route {route.name}; if another compose file has it, "
+                    "name each file with -f"
+                )
 
 
 def needed_paths(spec: ServiceSpec) -> list[str]:

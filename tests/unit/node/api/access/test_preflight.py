@@ -127,3 +127,11 @@ async def test_a_node_of_an_older_release_may_have_the_socket(api, monkeypatch):
 
     monkeypatch.setattr("node.api.cluster.stack_preflight.ask_nodes", ask)
     assert not (await check(api, SOCKET))["Problems"]
+
+
+async def test_a_dropped_route_is_a_risk_unless_another_service_takes_it(api):
+    routed = "deploy: {labels: {shoal.route: 'a.test:80'}}"
+    await api.admin("POST", PATH, request(routed))
+    (risk,) = (await check(api, ""))["Risks"]
+    assert "app_s0 loses its route a.test" in risk
+    assert (await check(api, "", routed))["Risks"] == []
