@@ -9,11 +9,12 @@ import datetime as dt
 from collections.abc import Iterable, Sequence
 
 from common.model.deployment import Step
+from common.model.extension_labels import STACK
 from common.model.node import Availability, Node, NodeState
 from common.model.service import Service
 from common.model.task import Task, TaskSpec, TaskState
 from manager.control.chunked import by_age
-from manager.orchestrator import absent_nodes, time_limit, update
+from manager.orchestrator import absent_nodes, dependencies, time_limit, update
 from manager.orchestrator.global_services import takes_new
 from manager.orchestrator.reconcile_state import (
     deadline,
@@ -70,7 +71,29 @@ def of_step(view: View, step: Step, now: dt.datetime, *, has_ended: bool = False
         return Progress(f"waits for {', '.join(step.awaits)}")
     if service.spec.mode.is_job and not step.is_one_time:
         return Progress(_of_idle_job(service), is_ready=True)
-    return of_service(view, service, now, since=step.applied_at)
+    found = of_service(view, service, now, since=step.applied_at)
+    if found.is_ready or found.failure or not (cause := _absent_home(view, service)):
+        return found
+    if step.is_changed or step.is_one_time or update.is_under_way(service):
+        # Its own tasks name their home, but not that of a dependency.
+        is_own = absent_nodes.awaited_home(view, service) is not None
+        return found if is_own else dataclasses.replace(found, blocked=cause)
+    # The deployment has no part in this, and a rollback would not help.
+    return dataclasses.replace(found, text=f"unchanged, but {cause}", is_ready=True)
+
+
+def _absent_home(view: View, service: Service) -> str:
+    """Say that `service`, or one that it waits for, lacks the node with its volumes; or ""."""
+    for one in (service, *dependencies.blockers(view, service)):
+        in_stack = one.spec.labels.get(STACK) == service.spec.labels.get(STACK)
+        if (
+            in_stack
+            and defaults.replicas(one.spec)
+            and (node := absent_nodes.awaited_home(view, one))
+        ):
+            why = obstacle(view, node.id, TaskSpec())
+            return f"{one.spec.name} is down: its volume is on node {name_of(node)}, which {why}"
+    return ""
 
 
 def _rolled_back(view: View, service: Service, since: dt.datetime) -> Progress:
@@ -187,7 +210,11 @@ def _excused(view: View, service: Service, tasks: Sequence[Task]) -> int:
 def absence_warnings(view: View, names: Iterable[str]) -> list[str]:
     """Name the nodes that are down, and other absent ones that these services lack."""
     short: dict[str, list[str]] = {node.id: [] for node in view.all(Node) if node_is_down(node)}
+    outages = set()
     for service in (one for name in names for one in view.find(Service, name=name)):
+        if cause := _absent_home(view, service):
+            outages.add(f"{cause}; see: shoal why")
+            continue
         nodes, mode = absent_nodes.suitable_for(view, service.spec), service.spec.mode
         tasks = view.find(Task, service_id=service.id) if nodes else []
         if mode.global_ is not None or (not mode.is_job and _excused(view, service, tasks)):
@@ -199,7 +226,7 @@ def absence_warnings(view: View, names: Iterable[str]) -> list[str]:
         + (f", so {', '.join(sorted(own))} will have fewer tasks until it is back" if own else "")
         for id, own in short.items()
         for node in filter(None, [view.get(Node, id)])
-    )
+    ) + sorted(outages)
 
 
 def _kept_by_pause(view: View, service: Service, tasks: Sequence[Task]) -> str:

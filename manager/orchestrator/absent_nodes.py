@@ -1,12 +1,13 @@
 """Finds the room that a service lacks because nodes are down, drained or paused. Does no I/O."""
 
 from common.model.node import Availability, Node
-from common.model.service import ServiceSpec
+from common.model.service import Service, ServiceSpec
 from common.model.task import Placement, ResourceRequirements, Resources
-from manager.orchestrator.reconcile_state import node_is_down
-from manager.specs import constraint, defaults
+from manager.orchestrator.reconcile_state import node_is_down, node_is_drained
+from manager.specs import constraint, defaults, local_volumes
 from manager.specs.task_dirty import constraints
 from manager.store.view import View
+from manager.volume_rules import homes, sharing
 
 
 def suitable_for(view: View, spec: ServiceSpec) -> list[Node]:
@@ -17,6 +18,18 @@ def suitable_for(view: View, spec: ServiceSpec) -> list[Node]:
         if node_is_down(node) or node.spec.availability is not Availability.ACTIVE
         if constraint.fits(constraints(spec.task_template), node) and capacity(node, spec)
     ]
+
+
+def awaited_home(view: View, service: Service) -> Node | None:
+    """Return a down or drained node with volumes of `service`, if each replica waits for one."""
+    if service.spec.mode.replicated is None or not sharing.stays(view, service):
+        return None
+    away = None
+    for slot in local_volumes.slots_of(service):
+        nodes = (view.get(Node, one.node_id) for one in homes.locate_all(view, service, slot))
+        if (away := next((one for one in nodes if one and node_is_drained(one)), None)) is None:
+            break
+    return away
 
 
 def capacity(node: Node, spec: ServiceSpec) -> int:

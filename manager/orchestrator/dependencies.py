@@ -7,7 +7,8 @@ A new task waits until each dependency of its service meets its condition. This 
 task that replaces a failed one. An update also waits until the updates of the dependencies have
 ended or are paused. The conditions are:
 
-  started    a task of the dependency is starting or running, or has completed
+  started    a task of the dependency is starting or running, or has completed; or the dependency
+             has run before, and now waits for the absent node with its volumes
   healthy    a task runs, and is healthy if it has a health check
   completed  the job is done; for other services: all tasks of the current spec have ended
              successfully
@@ -31,7 +32,7 @@ from common.model.node import Availability, Node
 from common.model.service import Service, ServiceSpec
 from common.model.task import Task, TaskState
 from manager.control.chunked import by_age
-from manager.orchestrator import time_limit, update
+from manager.orchestrator import absent_nodes, time_limit, update
 from manager.orchestrator.reconcile_state import (
     has_completed,
     has_exited,
@@ -273,7 +274,8 @@ def _is_met(view: View, service: Service, dep: Dependency) -> bool:
     tasks = view.find(Task, service_id=service.id)
     match dep.condition:
         case "started":
-            return any(_has_started(view, task) for task in tasks)
+            has_started = any(_has_started(view, task) for task in tasks)
+            return has_started or absent_nodes.awaited_home(view, service) is not None
         case "healthy":
             return any(_runs(view, task) for task in tasks)
         case _ if service.spec.mode.global_job is not None:

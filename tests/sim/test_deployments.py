@@ -18,6 +18,7 @@ from common.model.cluster import TaskDefaults
 from common.model.deployment import Deployment, DeploymentRequest, RollbackRequest
 from common.model.extension_labels import AUTOSCALE, AUTOSCALE_CPU, DEPENDS_ON
 from common.model.image import RegistryAuth
+from common.model.mounts import Mount
 from common.model.network import Network, NetworkSpec
 from common.model.node import Availability, Node, NodeState
 from common.model.secret import Secret, SecretSpec
@@ -633,6 +634,34 @@ async def test_an_absent_node_does_not_excuse_replicas_that_would_never_fit(clus
     await cluster.deploy(one_per_node(1))
     await take_away(cluster, "drained")
     assert (await cluster.deploy(one_per_node(1, replicas=4))).state == "failed"
+
+
+@pytest.mark.parametrize("how", ["drained", "down"])
+@pytest.mark.parametrize("condition", ["started", "healthy"])
+async def test_the_absent_home_of_an_unchanged_service(cluster, how, condition):
+    def release(version):
+        mounts = (Mount(type="volume", source="data", target="/data"),)
+        container = ContainerSpec(image="api:1", mounts=mounts)
+        api = build.service("s_api", container_spec=container, labels={"shoal.volumes": "home"})
+        labels = {DEPENDS_ON: f"api:{condition}"}
+        front = build.service("s_front", image=f"front:{version}", replicas=3, labels=labels)
+        return StackSpec(name="s", services=(api.spec, front.spec))
+
+    def images():
+        return [image_of(task) for task in running(cluster.tasks("front")) if task.node_id != home]
+
+    await use_scheduler(cluster)
+    await cluster.deploy(release(1))
+    home = await take_away(cluster, how)
+    await asyncio.sleep(30)
+    cause = f"s_api is down: its volume is on node {home}, which is {how}"
+    assert cause in absence_warnings(cluster.store.view(), ["s_api"])[-1]
+    if condition == "healthy":
+        assert cause in (await cluster.deploy(release(2))).error
+    else:
+        assert images() == ["front:1"] * 3
+        assert (await cluster.deploy(release(2))).error == ""
+        assert images() == ["front:2"] * 3
 
 
 def site(version, **fronts):
