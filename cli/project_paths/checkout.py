@@ -17,8 +17,8 @@ from common.model.project_mounts import DEPTH_MAX, FILES_MAX, ProjectFile
 BYTES_MAX = 2 << 20  # of all mounted files; a request has 4 MiB, and base64 adds a third
 _VISITS_MAX = 10 * FILES_MAX
 _GIT_S = 30
-# PostgreSQL, for one, does not start in a directory with a placeholder.
-_CLUTTER = {".git", ".gitignore", ".gitkeep", ".keep", ".DS_Store", "Thumbs.db", "__pycache__"}
+_PLACEHOLDERS = {".gitkeep", ".keep"}
+_CLUTTER = {".git", ".gitignore", ".DS_Store", "Thumbs.db", "__pycache__"}
 # A directory with all the names of one of these sets is a database.
 _DATABASE_DIRECTORIES = (
     {"PG_VERSION"},
@@ -161,6 +161,8 @@ class _Walk:
         if any(marks <= names for marks in _DATABASE_DIRECTORIES):
             self.databases.append(directory)
             return
+        if self._must_be_empty(directory, names):
+            names -= _PLACEHOLDERS
         self._visits += len(names)
         if not is_strict and self._visits > _VISITS_MAX:
             raise TooLarge
@@ -199,6 +201,14 @@ class _Walk:
 
     def _is_ignored(self, entry: Path) -> bool:
         return not self._git.ignored.isdisjoint((entry, *entry.parents))
+
+    def _must_be_empty(self, directory: Path, names: set[str]) -> bool:
+        """Whether a database may be created here. PostgreSQL refuses even a placeholder."""
+        return directory in self._servers or (
+            self._decision.kind == "volume"
+            and names <= _PLACEHOLDERS
+            and not any((directory / name).lstat().st_size > len("\r\n") for name in names)
+        )
 
     def _is_tracked(self, entry: Path) -> bool:
         return entry in self._git.tracked

@@ -312,9 +312,15 @@ def test_the_home_directory_is_sent_only_on_request(cluster, ann):
     assert cluster.files == {"/a/token": "x"}
 
 
+def test_placeholders_are_sent_unless_they_stand_for_an_empty_volume(cluster, ann):
+    write(ann, {"a/.keep": "", "b/.keep": "", "b/f": "f", "c/.keep": "a note", "d/.gitkeep": "\n"})
+    cluster.deploy(ann, "./a:/a:ro", "./b:/b", "./c:/c", "./d:/d")
+    assert set(cluster.files) == {"/a/.keep", "/b/.keep", "/b/f", "/c/.keep"}
+
+
 @pytest.mark.parametrize("mount", ["./c:/c", "./c:/c:ro", "./c/link:/c", "./c/link/f:/c"])
 def test_links_are_followed_only_within_the_project(cluster, ann, bob, mount):
-    write(ann, {"c/.keep": "", "other/f": "own"})
+    write(ann, {"c/.gitignore": "", "other/f": "own"})
     write(bob, {"f": "private"})
     (ann / "c/link").symlink_to(bob)
     with pytest.raises(Invalid, match="leads out of the project"):
