@@ -58,7 +58,7 @@ export interface NodeRow {
 
 export interface Problem {
   Severity: "error" | "warning";
-  Kind: "cluster" | "node" | "service" | "stack" | "alert" | "backup";
+  Kind: "cluster" | "node" | "service" | "stack" | "alert" | "backup" | "access";
   ID: string;
   Name: string;
   Text: string;
