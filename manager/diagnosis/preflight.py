@@ -16,6 +16,7 @@ from common.model.extension_labels import API, STACK
 from common.model.host_paths import NodePaths
 from common.model.mounts import TIME_ZONE_FILES
 from common.model.node import Node
+from common.model.remedy import command
 from common.model.service import Service, ServiceSpec
 from common.model.stack import StackSpec
 from common.model.task import ContainerSpec, Task, TaskState, TaskStatus
@@ -35,8 +36,8 @@ from manager.volume_rules.nodes import name_of
 _DATABASE_PORTS = (3306, 5432, 6379, 9200, 11211, 27017)
 _REMEDIES = {
     Need.CONSTRAINTS: (
-        "correct deploy: placement: constraints:, or label a node: shoal node update --label-add "
-        "NAME=VALUE NODE"
+        "correct deploy: placement: constraints:, or label a node: "
+        + str(command("node", "update", "--label-add", "NAME=VALUE", "NODE"))
     ),
     Need.PLUGINS: "install the plugin on a node, or remove the driver: of its volume or logging",
     Need.PLATFORM: "correct platform:, or use an image for the platform of the nodes",
