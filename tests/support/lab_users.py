@@ -112,6 +112,9 @@ class Clerk(User):
         super().__init__(*arguments)
         self._numbers = itertools.count(1)
         self._kept: list[str] = []  # paths in the API
+        # A frozen daemon carries out a request after its sender has given up, and would create
+        # these again. So they are not removed during the faults.
+        self._in_doubt: set[str] = set()
 
     @property
     def operations(self) -> list[Callable[[], None]]:
@@ -122,14 +125,20 @@ class Clerk(User):
         body = {"Name": name, "Data": base64.b64encode(name.encode()).decode()}
 
         def request(machine: Machine) -> None:
-            _unless(409, lambda: machine.api.post(f"/{kind}/create", body, deadline_s=5))
+            try:
+                _unless(409, lambda: machine.api.post(f"/{kind}/create", body, deadline_s=5))
+            except LabError:
+                self._in_doubt.add(f"/{kind}/{name}")
+                raise
 
         self._insist(f"create /{kind}/{name}", request)
         self._kept.append(f"/{kind}/{name}")
 
     def _remove(self) -> None:
-        if self._kept:
-            path = self._kept.pop(self._rng.randrange(len(self._kept)))
+        chance = self._rng.random()  # drawn in any case, so that timing changes no later operation
+        if certain := [path for path in self._kept if path not in self._in_doubt]:
+            path = certain[int(chance * len(certain))]
+            self._kept.remove(path)
             self._insist(
                 f"remove {path}", lambda one: _unless(404, lambda: one.api.delete(path, 5))
             )
@@ -147,6 +156,7 @@ class Clerk(User):
         return wrong
 
     def clean_up(self) -> None:
+        self._in_doubt.clear()
         while self._kept:
             self._remove()
 
