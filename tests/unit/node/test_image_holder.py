@@ -23,7 +23,7 @@ class World:
     def __init__(self, *ids: str) -> None:
         self.holders, self.full, self.looks, self.now_s = {"m1"}, set[str](), 0, 0.0
         self.members = [Fake(id=id, node_id=id, address=id, learner=False) for id in ids]
-        self.followers = {id: Fake(id=id, recently_active=True) for id in ids[1:]}
+        self.followers = {id: Fake(id=id, recently_active=True, disk_hangs=False) for id in ids[1:]}
         role, ready = Fake(role=Role.MANAGER), Fake(state=NodeState.READY)
         nodes = {
             id: Fake(id=id, spec=role, status=ready, listener="", description=Fake(hostname=id))

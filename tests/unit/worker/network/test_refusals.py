@@ -250,7 +250,7 @@ async def test_an_address_is_released_only_when_no_published_port_uses_it(
                 f"request {number} was refused"
             )
             await networks.close_sandbox("box")
-    assert number > 2
+    assert number > (2 if moves else 1)  # without connections, a removal is one request
 
 
 NET = "1" * 64
