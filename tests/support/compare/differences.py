@@ -49,6 +49,7 @@ INTENDED = (
              r"diff c\d: output: Docker: \[(.*?)(?:, )?'A /m'(?:, )?(.*)\]; Shoal: \[\1(, )?\2\]"),
     Intended("secrets and configs of a task", "--secret|--config",
              r"TASK: mount \S+: Docker: \['ro'\]; Shoal: \['nodev', 'nosuid', 'ro', 'size=\w+'\]"),
+    Intended("OOM score of a task", "", r"TASK: oom: Docker: \['0'\]; Shoal: \['300'\]$"),
     Intended("published ports", r" -p | --publish-add ", r"TASK: links: Docker: \['eth0', 'eth1'"),
     Intended("`inspect` of a service", r"--network\S* (bridge|host)",
              r"Networks: Docker: .*Target=ID.*; Shoal: .*Target=(bridge|host)"),
