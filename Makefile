@@ -86,6 +86,7 @@ conda-programs: setup
 	@./tests/support/gitea.sh
 	@./tests/support/minio.sh
 	@./tests/support/newest_sshd.sh
+	@./tests/support/newest_restic.sh
 	@./tests/support/newest_docker.sh
 
 .PHONY: other-tests
