@@ -39,7 +39,7 @@ from common.model.task import Task
 from common.releases import is_older
 from manager.access import shares
 from manager.access.judge import judge
-from manager.api import deployment_steps, service_warnings
+from manager.api import admission, deployment_steps, service_warnings
 from manager.api.stacks import Outcome, Stacks, remove_part
 from manager.audit.changes import record_changes
 from manager.deployments import contents, history, order, progress
@@ -128,7 +128,7 @@ class Deployments:
     def prepared(self, spec: StackSpec) -> StackSpec:
         """Return `spec` as it is deployed. Raises the errors of `Stacks.prepared`."""
         spec = self._stacks.prepared(spec)
-        return replace(spec, services=order.with_jobs(spec.services))
+        return replace(spec, services=admission.admit_deployment(spec.services))
 
     async def deploy(self, request: DeploymentRequest) -> Started:
         """Start a deployment. Raises the errors of `Stacks.deploy`; nothing has changed then."""

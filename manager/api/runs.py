@@ -4,7 +4,7 @@ from msgspec.structs import replace
 
 from common.model.extension_labels import RUN_OF
 from common.model.stack_run import RunConfig
-from manager.api import services, validate
+from manager.api import admission, services
 from manager.deployments import runs
 from manager.specs import pull_credentials
 from manager.store.store import Tx
@@ -17,7 +17,7 @@ def put_run(tx: Tx, id: str, stack: str, config: RunConfig) -> None:
     """
     service = runs.service_of(tx, stack, config.service)
     spec = runs.run_spec(tx, service, config, id)
-    validate.service(spec)  # before the label, which it refuses
+    spec = admission.admit(spec)  # before the label, which it refuses
     spec = replace(spec, labels=spec.labels | {RUN_OF: service.spec.name})
     auth = pull_credentials.found(service, spec.task_template)
     run = services.put_new(tx, id, spec, tx.now, auth)

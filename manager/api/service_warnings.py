@@ -30,6 +30,7 @@ def warnings(view: View, service: Service) -> list[str]:
         *backup_labels.warnings(service.spec),
         *_order_warnings(view, service),
         *_gap_warnings(view, service),
+        *_stop_first_warnings(service),
         *_database_order_warnings(service),
         *_start_first_warnings(view, service),
         *hazards.warnings(view, service),
@@ -86,6 +87,27 @@ def _gap_warnings(view: View, service: Service) -> list[str]:
         f"{spec.name} has a volume, so it stops before its new task starts, and {route} loses "
         "requests; if two tasks can share the files, write order: start-first under deploy: "
         "update_config: (or stop-first, if they cannot)"
+    ]
+
+
+def _stop_first_warnings(service: Service) -> list[str]:
+    """Warn once of an order that costs requests, and that the user may not have chosen."""
+
+    def has_gap(spec: ServiceSpec) -> bool:
+        return (
+            extension_labels.STACK not in spec.labels  # its file names the order
+            and defaults.starts_first_by_default(spec)
+            and not update_order.requests_start_first(spec)
+            and spec.mode.name == "replicated"
+            and defaults.replicas(spec) == 1
+        )
+
+    if not has_gap(service.spec) or (service.previous_spec and has_gap(service.previous_spec)):
+        return []
+    return [
+        f"the route of {service.spec.name} loses requests in each update, because its only task "
+        "stops first (Docker's command sets that order with any --update flag); to avoid it, "
+        "use --update-order start-first"
     ]
 
 

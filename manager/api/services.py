@@ -1,7 +1,6 @@
 """Reads, creates, changes and removes services."""
 
 import datetime as dt
-import random
 from collections.abc import Callable, Iterable, Sequence
 from collections.abc import Set as AbstractSet
 
@@ -11,61 +10,41 @@ from msgspec.structs import replace
 from common.apart import calculate
 from common.clock import Clock
 from common.docker.list_filters import has_label, id_matches
-from common.errors import Conflict, Invalid, NotFound, NotSupported
+from common.errors import Invalid, NotFound, NotSupported
 from common.ids import Ids
-from common.model import extension_labels, project_mounts, task_template
+from common.model import extension_labels
 from common.model.base import Model
 from common.model.caller import restricted_caller
 from common.model.image import RegistryAuth
-from common.model.network import INGRESS, ON_EVERY_NODE
 from common.model.node import Node, NodeState
-from common.model.routes import PROXY
 from common.model.service import (
     JobStatus,
-    ReplicatedJob,
     ReplicatedService,
     Revision,
     Service,
     ServiceMode,
     ServiceSpec,
-    UpdateConfig,
     UpdateStatus,
 )
 from common.model.stack_run import is_run
 from common.model.task import (
-    ContainerSpec,
-    NetworkAttachmentConfig,
-    RestartPolicy,
     Task,
     TaskState,
 )
 from manager.access.judge import check_names
-from manager.api import ingress, restricted_images, service_warnings, validate
+from manager.api import admission, ingress, service_warnings
 from manager.api.list_filters import Filters, Test, one_of, select
-from manager.orchestrator import secret_versions, update
+from manager.orchestrator import update
 from manager.orchestrator.conflicts import check_among_others
 from manager.orchestrator.cron_jobs import run_again
 from manager.routes import checks as route_checks
-from manager.routes import proxy_service
-from manager.specs import api_socket, defaults, extensions, pull_credentials, revisions, sight
+from manager.specs import defaults, extensions, pull_credentials, revisions, sight
 from manager.specs.backup_names import backup_name, restore_name
 from manager.specs.local_volumes import most_tasks, volume_mounts
-from manager.specs.lookup import check_version, find_network, resolve
-from manager.specs.node_release import (
-    ACCESS,
-    BACKUPS,
-    REPOSITORY_BACKUPS,
-    SHARED_PORTS,
-    SIBLINGS,
-    TIME_LIMITS,
-    TIMES,
-    check_managers,
-)
-from manager.specs.swarm_reading import as_swarm_reads
+from manager.specs.lookup import check_version, resolve
 from manager.store.store import Store, Tx, View
 
 PREDEFINED = ("bridge", "host", "none", "null")
-HOST = "host"
 _STEPS_A_VOLUME = 200
 _FAILED = revisions.FAILED_UPDATE
 
@@ -153,7 +132,7 @@ class Services:
         if not spec.name:
             taken = {service.spec.name for service in _live(self._store.view())}
             spec = msgspec.structs.replace(spec, name=self._ids.name(taken))
-        spec = await checked(spec)
+        spec = await admission.admit_service(spec)
         id = self._ids.new()
 
         def write(tx: Tx) -> None:
@@ -211,7 +190,7 @@ class Services:
             raise Invalid("rollback and rollbackTo cannot be combined; give one of them")
         back = bool(rollback) or rollback_to is not None
         if not back:
-            spec = await checked(spec)
+            spec = await admission.admit_service(spec)
 
         def write(tx: Tx) -> str:
             service = find_service(tx, ref)
@@ -243,17 +222,6 @@ class Services:
         if service is None:  # another client removed the service just after its creation
             raise NotFound(f"service {id} not found")
         return service
-
-
-async def checked(spec: ServiceSpec) -> ServiceSpec:
-    """Return `spec` as Swarm reads it, if it is valid. Long checks run in a thread."""
-
-    def check() -> ServiceSpec:
-        read = as_swarm_reads(spec)
-        validate.service(read)
-        return read
-
-    return await calculate(task_template.effort(spec), check)
 
 
 def find_service(view: View, ref: str) -> Service:
@@ -289,7 +257,7 @@ def put_new(
 
     Raises Invalid, NotFound (such as a missing network) and Conflict.
     """
-    full = _complete(tx, spec)
+    full = admission.complete(tx, spec)
     first = revisions.first(revisions.author(tx), now)
     made = Service(id=id, spec=full, job_status=_first_run(full, now), revision=first)
     return tx.put(made if auth is None else pull_credentials.given(made, auth))
@@ -333,7 +301,7 @@ def _live(view: View) -> Iterable[Service]:
 
 
 def _updated(tx: Tx, service: Service, spec: ServiceSpec, now: dt.datetime) -> Service:
-    full = _complete(tx, _with_current_scale(service, spec), service.id)
+    full = admission.complete(tx, _with_current_scale(service, spec), service.id)
     if full.name != service.spec.name:
         raise NotSupported(
             f"renaming services is not supported: {service.spec.name} to {full.name}; "
@@ -372,7 +340,7 @@ def _rolled_back(tx: Tx, service: Service, to: int | None, now: dt.datetime) -> 
     its ports may be in use.
     """
     spec = _spec_before(service) if to is None else revisions.spec_of(service, to)
-    full = _complete(tx, revisions.restored_spec(service, spec), service.id)
+    full = admission.complete(tx, revisions.restored_spec(service, spec), service.id)
     cause = "rollback" if to is None else f"rollback to {to}"
     changed = revisions.with_revision(service, full, cause, now, revisions.author(tx))
     changed = replace(changed, previous_spec=service.spec)
@@ -451,115 +419,6 @@ def _run_again(service: Service, now: dt.datetime, *, forced: bool) -> Service:
     return replace(service, job_status=status, run_skipped=False)
 
 
-def _complete(view: Tx, spec: ServiceSpec, service_id: str = "") -> ServiceSpec:
-    """Return `spec` as it is stored: with the ids of its networks, secrets and configs.
-
-    Fields for which Docker always shows a value get their defaults. The first route also creates
-    the proxy and its network.
-    """
-    if any(name.startswith(extension_labels.BACKUP) for name in spec.labels):
-        # Refuse these labels until all managers know them. A manager of an older release ignores
-        # all `shoal.*` labels of a service if it does not know one of them.
-        check_managers(view, BACKUPS, "backups of volumes")
-        newer = {extension_labels.BACKUP_PAUSE, extension_labels.BACKUP_CHECK}
-        if {extension_labels.BACKUP, extension_labels.BACKUP_OF}.isdisjoint(spec.labels):
-            newer.add(extension_labels.BACKUP_BEFORE)
-        if not newer.isdisjoint(spec.labels):
-            check_managers(view, REPOSITORY_BACKUPS, "backups in a repository")
-    if extension_labels.OPEN_TO in spec.labels:
-        check_managers(view, ACCESS, "access rights")
-    if extension_labels.TIME_LIMIT in spec.labels:
-        check_managers(view, TIME_LIMITS, "time limits of jobs")
-    if extension_labels.VOLUMES_WITH in spec.labels:
-        check_managers(view, SIBLINGS, "roles of one image on one volume")
-    if project_mounts.of(spec.task_template.container_spec):
-        check_managers(view, project_mounts.RELEASE, "paths of projects, such as ./data,")
-    route_checks.check_releases(view, spec, view.get(Service, service_id))
-    route_checks.check_secrets_are_seen(view, spec, view.get(Service, service_id))
-    if extensions.has_newer_times(spec.labels):
-        check_managers(view, TIMES, "time zones, and durations such as 2d,")
-    api_socket.check_releases(view, spec, view.get(Service, service_id))
-    if extension_labels.PUBLISH_OVER in spec.labels:
-        check_managers(view, SHARED_PORTS, "ports that are shared with other programs")
-    spec = secret_versions.resolved(view, spec, service_id)
-    spec = restricted_images.marked(view, spec, view.get(Service, service_id))
-    wanted = spec.task_template.networks or spec.networks
-    validate.networks(wanted)
-    networks = _resolve_networks(view, wanted, view.get(Service, service_id))
-    if defaults.endpoint_ports(spec) and any(wish.target == HOST for wish in networks):
-        raise Invalid("a service on network host uses the node's ports directly: publish none")
-    networks = proxy_service.networks(view, spec, networks, view.get(Service, service_id))
-    if extension_labels.ROUTE in spec.labels and proxy_service.find(view) is None:
-        _put_proxy(view)
-    endpoint, asked = spec.endpoint_spec, spec.task_template
-    template = replace(
-        asked,
-        networks=networks,
-        container_spec=_with_rights(spec),
-        runtime=asked.runtime or "container",
-        restart_policy=_full_restart_policy(asked.restart_policy),
-    )
-    return replace(
-        spec,
-        mode=_with_task_counts(spec.mode),
-        task_template=template,
-        networks=(),
-        endpoint_spec=endpoint and replace(endpoint, mode=endpoint.mode or "vip"),
-        update_config=_full_update_config(spec.update_config),
-        rollback_config=_full_update_config(spec.rollback_config),
-    )
-
-
-def _put_proxy(tx: Tx) -> None:
-    if tx.has(Service, name=PROXY):
-        raise Conflict(f"routes need the name {PROXY}; remove that service first")
-    # The id has to differ from that of an earlier proxy, which may still be stopping.
-    ids = Ids(random.Random(f"{PROXY} {tx.version}"))
-    tx.put(Service(id=ids.new(), spec=_complete(tx, proxy_service.SPEC)))
-
-
-def _full_update_config(config: UpdateConfig | None) -> UpdateConfig | None:
-    """Return the settings of an update with all fields that Docker's clients expect, or None.
-
-    Clients read a missing parallelism as 0 (all tasks at once), and would send 0 with their next
-    change.
-    """
-    if config is None:
-        return None
-    return replace(
-        config,
-        parallelism=defaults.update_rules(config).parallelism,
-        failure_action=config.failure_action or "pause",
-        order=config.order or "stop-first",
-    )
-
-
-def _full_restart_policy(policy: RestartPolicy | None) -> RestartPolicy | None:
-    """Return the restart policy with all fields that Docker always shows, or None."""
-    if policy is None:
-        return None
-    return replace(
-        policy, condition=policy.condition or "any", max_attempts=policy.max_attempts or 0
-    )
-
-
-def _with_rights(spec: ServiceSpec) -> ContainerSpec | None:
-    """Return the container spec, if any, with the devices and privileges from the service's labels.
-
-    They are stored in the container spec, so that a change of them replaces the service's tasks.
-    """
-    container, found = spec.task_template.container_spec, extensions.parse_stored(spec)
-    if container is None:
-        return None
-    return replace(
-        container,
-        devices=found.devices,
-        privileged=found.privileged,
-        api_socket=extension_labels.API in spec.labels,
-        isolation=container.isolation or "default",
-    )
-
-
 def _with_current_scale(service: Service, spec: ServiceSpec) -> ServiceSpec:
     """Return `spec`, but let an autoscaled service keep its current number of replicas.
 
@@ -571,42 +430,6 @@ def _with_current_scale(service: Service, spec: ServiceSpec) -> ServiceSpec:
         return spec
     replicas = defaults.replicas(service.spec)
     return replace(spec, mode=ServiceMode(replicated=ReplicatedService(replicas=replicas)))
-
-
-def _with_task_counts(mode: ServiceMode) -> ServiceMode:
-    if mode.name == "replicated" and (mode.replicated is None or mode.replicated.replicas is None):
-        return ServiceMode(replicated=ReplicatedService(replicas=1))
-    if (job := mode.replicated_job) is not None:
-        at_once = 1 if job.max_concurrent is None else job.max_concurrent
-        total = at_once if job.total_completions is None else job.total_completions
-        return ServiceMode(
-            replicated_job=ReplicatedJob(max_concurrent=at_once, total_completions=total)
-        )
-    return mode
-
-
-def _resolve_networks(
-    view: View, wishes: Iterable[NetworkAttachmentConfig], old: Service | None
-) -> tuple[NetworkAttachmentConfig, ...]:
-    kept = {wish.target for wish in old.spec.task_template.networks} if old else ()
-    found: dict[str, NetworkAttachmentConfig] = {}
-    for wish in wishes:
-        if wish.target == INGRESS:
-            continue  # published ports do not need the ingress network: they work on every node
-        if wish.target in ON_EVERY_NODE:
-            found[wish.target] = wish
-            continue
-        try:
-            network = find_network(view, wish.target, kept)
-        except NotFound as error:
-            hint = "" if str(error).endswith("?") else sight.how_to_open()
-            raise NotFound(f"{error}{hint}") from None
-        if network.id in found:
-            raise Invalid(f"network {network.spec.name} is given twice; name it once")
-        found[network.id] = replace(wish, target=network.id)
-    if HOST in found and len(found) > 1:
-        raise Invalid("network host cannot be combined with other networks")
-    return tuple(found.values())
 
 
 def status_of(service: Service, tasks: Iterable[Task], down: AbstractSet[str]) -> ServiceStatus:

@@ -5,7 +5,6 @@ After that, changed services are updated, as their update settings say. `deploym
 this, and adds an order, an outcome and a history.
 """
 
-import contextlib
 import datetime as dt
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -18,11 +17,10 @@ from common.apart import STEPS_ON_LOOP, calculate
 from common.clock import Clock
 from common.compose.spec_diff import described
 from common.docker.list_filters import has_label
-from common.errors import Conflict, Invalid, NotFound, NotSupported
+from common.errors import Conflict, Invalid, NotFound
 from common.ids import Ids
 from common.model import extension_labels, task_template
 from common.model.base import Annotations, Model, to_builtins
-from common.model.cluster import Cluster
 from common.model.deployment import Deployment
 from common.model.image import RegistryAuth
 from common.model.network import IPAM, OVERLAY, Network, NetworkSpec
@@ -30,24 +28,19 @@ from common.model.secret import Config, ConfigSpec, Secret, SecretSpec
 from common.model.service import Service, ServiceSpec
 from common.model.stack import Stack, StackPart, StackSpec
 from common.model.stack_run import is_run
-from common.releases import is_older
 from manager.access.judge import check_names
-from manager.api import networks, services, validate
+from manager.api import admission, networks, services, validate
 from manager.api.list_filters import Filters, Test, select
 from manager.api.secrets import K, S, SecretsAndConfigs
 from manager.orchestrator import conflicts, secret_versions
 from manager.routes import checks as route_checks
-from manager.routes.proxy_service import with_start_first
 from manager.specs import cluster_volumes, pull_credentials, sight
 from manager.specs.backup_names import backup_name
 from manager.specs.backup_template import template_of
 from manager.specs.lookup import not_found
-from manager.specs.node_release import SIBLINGS
 from manager.specs.stacks import KINDS, P, Part, living, names, of_stack
-from manager.specs.swarm_reading import as_swarm_reads
 from manager.store.store import Store, Tx, View
 from manager.volume_rules import sharing
-from manager.volume_rules.siblings import mark_siblings
 
 PartSpec = ServiceSpec | NetworkSpec | SecretSpec | ConfigSpec
 Outcome = tuple[StackPart, ...]
@@ -138,15 +131,12 @@ class Stacks:
             return await self._store.update_apart(write)
         return await self._store.update(write)
 
+    @task_template.within(task_template.STACK)
     def prepared(self, spec: StackSpec) -> StackSpec:
         """Return `spec` with its labels and defaults. Raises Invalid, NotSupported, Forbidden."""
         spec = _labelled(spec)
-        read = map(as_swarm_reads, spec.services)
-        spec = replace(spec, services=tuple(map(with_start_first, read)))
         self._check(spec)
-        if any(is_older(one.release, SIBLINGS) for one in self._store.view().all(Cluster)):
-            return spec
-        return replace(spec, services=mark_siblings(spec.services))
+        return replace(spec, services=admission.admit_stack(self._store.view(), spec.services))
 
     def write(self, tx: Tx, spec: StackSpec, *, prune: bool) -> Outcome:
         """Write a whole stack that `prepared` has returned. Raises the errors of `deploy`."""
@@ -212,7 +202,6 @@ class Stacks:
 
         return await self.commit(write, StackSpec(name=name))
 
-    @task_template.within(task_template.STACK)
     def _check(self, spec: StackSpec) -> None:
         validate.name("stack", spec.name)
         for group in (spec.services, spec.networks, spec.secrets, spec.configs):
@@ -227,9 +216,6 @@ class Stacks:
             networks.check(network)
         _check_files(self._secrets, spec.secrets, spec.kept_secrets)
         _check_files(self._configs, spec.configs, spec.kept_configs)
-        for service in spec.services:
-            with _with_service_name(service.name):
-                validate.service(service)
 
     def _put_network(self, tx: Tx, stack: str, spec: NetworkSpec) -> StackPart:
         old = _own(tx, stack, Network, spec.name)
@@ -287,7 +273,7 @@ def put_service(
 
     A service that becomes a job, or ceases to be one, is created anew.
     """
-    with _with_service_name(spec.name):
+    with admission.errors_of_service(spec.name):
         if old is not None and old.spec.mode.is_job != spec.mode.is_job:
             services.put_removed(tx, old)
             auth = auth or pull_credentials.found(old, spec.task_template)
@@ -409,15 +395,6 @@ def _follows_others(view: View, job: Service) -> bool:
         extension_labels.BACKUP not in one.spec.labels or template_of(view, one) is not None
         for one in view.find(Service, name=name)
     )
-
-
-@contextlib.contextmanager
-def _with_service_name(name: str) -> Iterator[None]:
-    """Add the service's name to the text of errors within this context, except Conflict."""
-    try:
-        yield
-    except (Invalid, NotFound, NotSupported) as error:
-        raise type(error)(f"service {name}: {error}") from error
 
 
 def _labelled(spec: StackSpec) -> StackSpec:

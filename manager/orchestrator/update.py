@@ -615,7 +615,7 @@ def _with_status(
 
 def _rules(service: Service) -> UpdateRules:
     rolling_back = _state(service) in _ROLLBACK_STATES
-    spec = service.spec
+    spec = defaults.with_default_order(service.spec)
     return defaults.update_rules(spec.rollback_config if rolling_back else spec.update_config)
 
 

@@ -17,7 +17,6 @@ from common.model.service import (
     Service,
     ServiceMode,
     ServiceSpec,
-    UpdateConfig,
 )
 from common.model.task import (
     SECOND,
@@ -28,7 +27,7 @@ from common.model.task import (
     TaskSpec,
 )
 from manager.routes.listing import all_routes
-from manager.specs import defaults, revisions
+from manager.specs import revisions
 from manager.specs.node_release import ROUTES, check_managers, check_release
 from manager.store.view import Tx, View
 
@@ -128,29 +127,3 @@ def _put_network(tx: Tx) -> None:
         options={ENCRYPTED: ""} if can_encrypt else None,
     )
     tx.put(Network(id=routes.NETWORK_ID, spec=spec))
-
-
-def with_start_first(spec: ServiceSpec) -> ServiceSpec:
-    """Return `spec` with the order start-first, if it has a route and names no order.
-
-    That is left out if an old and a new task would share files, a port, or the last free place.
-    """
-    template = spec.task_template
-    mounts = template.container_spec.mounts if template.container_spec else ()
-    reserved = template.resources.reservations if template.resources else None
-    if (
-        extension_labels.ROUTE not in spec.labels
-        or any(mount.type != "tmpfs" and not mount.read_only for mount in mounts)
-        or defaults.host_ports(spec)
-        or (reserved and reserved.generic_resources)
-        or (template.placement and template.placement.max_replicas)
-        or spec.labels.keys() & {extension_labels.APART, extension_labels.DEVICES}
-    ):
-        return spec
-    update, back = spec.update_config or UpdateConfig(), spec.rollback_config or UpdateConfig()
-    order = update.order or "start-first"
-    return replace(
-        spec,
-        update_config=replace(update, order=order),
-        rollback_config=replace(back, order=back.order or order),
-    )

@@ -2,8 +2,8 @@
 
 A stored spec has only the fields that the client sent, and those for which Docker always shows a
 value. The values here are for code that uses a spec, and for `inspect`. They are Swarm's defaults,
-with two exceptions: UpdateConfig without Parallelism means one task at a time, not all at once, and
-a scheduled job is not restarted without end.
+with three exceptions: UpdateConfig without Parallelism means one task at a time, not all at once, a
+service with a route starts first, and a scheduled job is not restarted without end.
 """
 
 import dataclasses
@@ -110,6 +110,35 @@ def update_rules(config: UpdateConfig | None) -> UpdateRules:
     )
 
 
+def starts_first_by_default(spec: ServiceSpec) -> bool:
+    """Whether `spec` has a route, and two of its tasks would share no files, port or last place."""
+    if extension_labels.ROUTE not in spec.labels:
+        return False
+    template = spec.task_template
+    mounts = template.container_spec.mounts if template.container_spec else ()
+    reserved = template.resources.reservations if template.resources else None
+    return not (
+        any(mount.type != "tmpfs" and not mount.read_only for mount in mounts)
+        or host_ports(spec)
+        or (reserved and reserved.generic_resources)
+        or (template.placement and template.placement.max_replicas)
+        or spec.labels.keys() & {extension_labels.APART, extension_labels.DEVICES}
+    )
+
+
+def with_default_order(spec: ServiceSpec) -> ServiceSpec:
+    """Return `spec` with the order start-first, if that is its default and it names no other."""
+    if not starts_first_by_default(spec):
+        return spec
+    update, back = spec.update_config or UpdateConfig(), spec.rollback_config or UpdateConfig()
+    order = update.order or "start-first"
+    return replace(
+        spec,
+        update_config=replace(update, order=order),
+        rollback_config=replace(back, order=back.order or order),
+    )
+
+
 def stop_time(spec: TaskSpec) -> dt.timedelta:
     """Return how long a node may take to stop a task of `spec`.
 
@@ -134,7 +163,7 @@ def host_ports(spec: ServiceSpec) -> tuple[PortConfig, ...]:
 
 def with_defaults(service: Service) -> Service:
     """Return `service` with its default values filled in, as `inspect` shows it."""
-    spec = service.spec
+    spec = with_default_order(service.spec)
     endpoint = spec.endpoint_spec or EndpointSpec()
     task = task_with_defaults(spec.task_template)
     attempts = restart_rules_of(spec).max_attempts

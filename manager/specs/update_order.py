@@ -12,6 +12,7 @@ from manager.specs import defaults, extensions, local_volumes
 
 
 def requests_start_first(spec: ServiceSpec, *, rollback: bool = False) -> bool:
+    spec = defaults.with_default_order(spec)
     config = spec.rollback_config if rollback else spec.update_config
     return not spec.mode.is_job and defaults.update_rules(config).start_first
 

@@ -15,7 +15,7 @@ def _flags(kind: str, config: str) -> tuple[Flag, ...]:
         setting(f"--{kind}-order", path=(config, "Order"),
                 type=click.Choice(["stop-first", "start-first"]),
                 help="Whether to stop the old task or to start the new one first "
-                     "(default: stop-first)."),
+                     "(default: stop-first; with a route, usually start-first)."),
         setting(f"--{kind}-monitor", path=(config, "Monitor"), type=DURATION,
                 help="Count a task as failed if it ends within this time after its start "
                      "(default: 5s)."),

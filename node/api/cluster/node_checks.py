@@ -32,7 +32,7 @@ async def check_services(
     its older tasks may run, and it must not block the rest of its stack.
     """
     # Imported on first use, here and below, to save memory.
-    from manager.api.services import checked
+    from manager.api.admission import admit_service
 
     async def refusals(some: Sequence[ServiceSpec]) -> list[ShoalError | None]:
         steps = task_template.effort(*some)
@@ -46,7 +46,7 @@ async def check_services(
             if stored.name == spec.name and any(await refusals([stored])):
                 continue
         try:
-            await checked(replace(spec, name=spec.name or "unnamed"))
+            await admit_service(replace(spec, name=spec.name or "unnamed"))
         except ShoalError:
             return  # the manager will refuse the request, in the terms of services
         raise type(error)(f"service {spec.name}: {error}" if spec.name else str(error)) from error

@@ -1,0 +1,245 @@
+"""Turns the spec that a client has sent into the one that is stored, whatever the entrance.
+
+`admit` validates it, before the transaction. `complete` resolves its names and adds defaults,
+within it. The entrances differ only in what `admit_stack` and `admit_deployment` add.
+"""
+
+import contextlib
+import random
+from collections.abc import Iterable, Iterator, Sequence
+
+from msgspec.structs import replace
+
+from common.apart import calculate
+from common.errors import Conflict, Invalid, NotFound, NotSupported
+from common.ids import Ids
+from common.model import extension_labels, project_mounts, task_template
+from common.model.cluster import Cluster
+from common.model.network import INGRESS, ON_EVERY_NODE
+from common.model.routes import PROXY
+from common.model.service import (
+    ReplicatedJob,
+    ReplicatedService,
+    Service,
+    ServiceMode,
+    ServiceSpec,
+    UpdateConfig,
+)
+from common.model.task import (
+    ContainerSpec,
+    NetworkAttachmentConfig,
+    RestartPolicy,
+)
+from common.releases import is_older
+from manager.api import restricted_images, validate
+from manager.deployments import order
+from manager.orchestrator import secret_versions
+from manager.routes import checks as route_checks
+from manager.routes import proxy_service
+from manager.specs import api_socket, defaults, extensions, sight
+from manager.specs.lookup import find_network
+from manager.specs.node_release import (
+    ACCESS,
+    BACKUPS,
+    REPOSITORY_BACKUPS,
+    SHARED_PORTS,
+    SIBLINGS,
+    TIME_LIMITS,
+    TIMES,
+    check_managers,
+)
+from manager.specs.swarm_reading import as_swarm_reads
+from manager.store.store import Tx, View
+from manager.volume_rules.siblings import mark_siblings
+
+HOST = "host"
+
+
+def admit(spec: ServiceSpec) -> ServiceSpec:
+    """Return `spec` as Swarm reads it. Raises Invalid and NotSupported."""
+    spec = as_swarm_reads(spec)
+    validate.service(spec)
+    return spec
+
+
+async def admit_service(spec: ServiceSpec) -> ServiceSpec:
+    """Admit a single service. Long checks run in a thread."""
+    return await calculate(task_template.effort(spec), lambda: admit(spec))
+
+
+def admit_stack(view: View, specs: Iterable[ServiceSpec]) -> tuple[ServiceSpec, ...]:
+    """Admit services that arrive together, which shows those that share an image and a volume.
+
+    Their default order is stored, as leaders of 0.4.0 expect. That of a single service is not:
+    clients send back what they read, so it would still start first once it has a volume.
+    """
+    admitted = []
+    for spec in specs:
+        with errors_of_service(spec.name):
+            admitted.append(defaults.with_default_order(admit(spec)))
+    if any(is_older(one.release, SIBLINGS) for one in view.all(Cluster)):
+        return tuple(admitted)
+    return mark_siblings(admitted)
+
+
+def admit_deployment(stack: Sequence[ServiceSpec]) -> tuple[ServiceSpec, ...]:
+    """Make jobs of those services of an admitted stack whose completion others await.
+
+    Other entrances keep the mode: Docker's clients send it again, and it cannot change.
+    """
+    return order.with_jobs(stack)
+
+
+@contextlib.contextmanager
+def errors_of_service(name: str) -> Iterator[None]:
+    """Add the service's name to the text of errors within this context, except Conflict."""
+    try:
+        yield
+    except (Invalid, NotFound, NotSupported) as error:
+        raise type(error)(f"service {name}: {error}") from error
+
+
+def complete(view: Tx, spec: ServiceSpec, service_id: str = "") -> ServiceSpec:
+    """Return `spec` as it is stored: with the ids of its networks, secrets and configs.
+
+    Fields for which Docker always shows a value get their defaults. The first route also creates
+    the proxy and its network.
+    """
+    if any(name.startswith(extension_labels.BACKUP) for name in spec.labels):
+        # Refuse these labels until all managers know them. A manager of an older release ignores
+        # all `shoal.*` labels of a service if it does not know one of them.
+        check_managers(view, BACKUPS, "backups of volumes")
+        newer = {extension_labels.BACKUP_PAUSE, extension_labels.BACKUP_CHECK}
+        if {extension_labels.BACKUP, extension_labels.BACKUP_OF}.isdisjoint(spec.labels):
+            newer.add(extension_labels.BACKUP_BEFORE)
+        if not newer.isdisjoint(spec.labels):
+            check_managers(view, REPOSITORY_BACKUPS, "backups in a repository")
+    if extension_labels.OPEN_TO in spec.labels:
+        check_managers(view, ACCESS, "access rights")
+    if extension_labels.TIME_LIMIT in spec.labels:
+        check_managers(view, TIME_LIMITS, "time limits of jobs")
+    if extension_labels.VOLUMES_WITH in spec.labels:
+        check_managers(view, SIBLINGS, "roles of one image on one volume")
+    if project_mounts.of(spec.task_template.container_spec):
+        check_managers(view, project_mounts.RELEASE, "paths of projects, such as ./data,")
+    route_checks.check_releases(view, spec, view.get(Service, service_id))
+    route_checks.check_secrets_are_seen(view, spec, view.get(Service, service_id))
+    if extensions.has_newer_times(spec.labels):
+        check_managers(view, TIMES, "time zones, and durations such as 2d,")
+    api_socket.check_releases(view, spec, view.get(Service, service_id))
+    if extension_labels.PUBLISH_OVER in spec.labels:
+        check_managers(view, SHARED_PORTS, "ports that are shared with other programs")
+    spec = secret_versions.resolved(view, spec, service_id)
+    spec = restricted_images.marked(view, spec, view.get(Service, service_id))
+    wanted = spec.task_template.networks or spec.networks
+    validate.networks(wanted)
+    networks = _resolve_networks(view, wanted, view.get(Service, service_id))
+    if defaults.endpoint_ports(spec) and any(wish.target == HOST for wish in networks):
+        raise Invalid("a service on network host uses the node's ports directly: publish none")
+    networks = proxy_service.networks(view, spec, networks, view.get(Service, service_id))
+    if extension_labels.ROUTE in spec.labels and proxy_service.find(view) is None:
+        _put_proxy(view)
+    default_order = "" if defaults.starts_first_by_default(spec) else "stop-first"
+    endpoint, asked = spec.endpoint_spec, spec.task_template
+    template = replace(
+        asked,
+        networks=networks,
+        container_spec=_with_rights(spec),
+        runtime=asked.runtime or "container",
+        restart_policy=_full_restart_policy(asked.restart_policy),
+    )
+    return replace(
+        spec,
+        mode=_with_task_counts(spec.mode),
+        task_template=template,
+        networks=(),
+        endpoint_spec=endpoint and replace(endpoint, mode=endpoint.mode or "vip"),
+        update_config=_full_update_config(spec.update_config, default_order),
+        rollback_config=_full_update_config(spec.rollback_config, default_order),
+    )
+
+
+def _put_proxy(tx: Tx) -> None:
+    if tx.has(Service, name=PROXY):
+        raise Conflict(f"routes need the name {PROXY}; remove that service first")
+    # The id has to differ from that of an earlier proxy, which may still be stopping.
+    ids = Ids(random.Random(f"{PROXY} {tx.version}"))
+    tx.put(Service(id=ids.new(), spec=complete(tx, proxy_service.SPEC)))
+
+
+def _full_update_config(config: UpdateConfig | None, default_order: str) -> UpdateConfig | None:
+    """Return the settings of an update with all fields that Docker's clients expect, or None.
+
+    Clients read a missing parallelism as 0 (all tasks at once), and would send 0 with their next
+    change.
+    """
+    if config is None:
+        return None
+    return replace(
+        config,
+        parallelism=defaults.update_rules(config).parallelism,
+        failure_action=config.failure_action or "pause",
+        order=config.order or default_order,
+    )
+
+
+def _full_restart_policy(policy: RestartPolicy | None) -> RestartPolicy | None:
+    """Return the restart policy with all fields that Docker always shows, or None."""
+    if policy is None:
+        return None
+    return replace(
+        policy, condition=policy.condition or "any", max_attempts=policy.max_attempts or 0
+    )
+
+
+def _with_rights(spec: ServiceSpec) -> ContainerSpec | None:
+    """Return the container spec, if any, with the devices and privileges from the service's labels.
+
+    They are stored in the container spec, so that a change of them replaces the service's tasks.
+    """
+    container, found = spec.task_template.container_spec, extensions.parse_stored(spec)
+    if container is None:
+        return None
+    return replace(
+        container,
+        devices=found.devices,
+        privileged=found.privileged,
+        api_socket=extension_labels.API in spec.labels,
+        isolation=container.isolation or "default",
+    )
+
+
+def _with_task_counts(mode: ServiceMode) -> ServiceMode:
+    if mode.name == "replicated" and (mode.replicated is None or mode.replicated.replicas is None):
+        return ServiceMode(replicated=ReplicatedService(replicas=1))
+    if (job := mode.replicated_job) is not None:
+        at_once = 1 if job.max_concurrent is None else job.max_concurrent
+        total = at_once if job.total_completions is None else job.total_completions
+        return ServiceMode(
+            replicated_job=ReplicatedJob(max_concurrent=at_once, total_completions=total)
+        )
+    return mode
+
+
+def _resolve_networks(
+    view: View, wishes: Iterable[NetworkAttachmentConfig], old: Service | None
+) -> tuple[NetworkAttachmentConfig, ...]:
+    kept = {wish.target for wish in old.spec.task_template.networks} if old else ()
+    found: dict[str, NetworkAttachmentConfig] = {}
+    for wish in wishes:
+        if wish.target == INGRESS:
+            continue  # published ports do not need the ingress network: they work on every node
+        if wish.target in ON_EVERY_NODE:
+            found[wish.target] = wish
+            continue
+        try:
+            network = find_network(view, wish.target, kept)
+        except NotFound as error:
+            hint = "" if str(error).endswith("?") else sight.how_to_open()
+            raise NotFound(f"{error}{hint}") from None
+        if network.id in found:
+            raise Invalid(f"network {network.spec.name} is given twice; name it once")
+        found[network.id] = replace(wish, target=network.id)
+    if HOST in found and len(found) > 1:
+        raise Invalid("network host cannot be combined with other networks")
+    return tuple(found.values())
