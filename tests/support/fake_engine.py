@@ -54,6 +54,7 @@ class FakeEngine:
         self.on_start: Callable[[Task], None] = lambda _: None
         self.stop_s = 0.0  # seconds that containers with volumes need after their stop signal
         self.mounted: dict[str, set[str]] = {}  # task id -> named volumes of its container
+        self.remote_volumes: set[str] = set()
         self.signalled: set[str] = set()  # tasks that got a stop signal since their last start
         self.started: list[str] = []
         self.stopped: list[str] = []
@@ -75,6 +76,9 @@ class FakeEngine:
     async def changed(self, task_id: str, seen: ObservedContainer) -> None:
         while self._containers.get(task_id) == seen:
             await self._changes.setdefault(task_id, asyncio.Event()).wait()
+
+    def writes_remote_volume(self, task_id: str) -> bool:
+        return not self.remote_volumes.isdisjoint(self.mounted.get(task_id, ()))
 
     def volume_users(self, task_id: str) -> list[VolumeUser]:
         return [

@@ -88,6 +88,10 @@ class Executor(Protocol):
         """Wait until the container's state differs from `seen`, or the container is removed."""
         ...
 
+    def writes_remote_volume(self, task_id: str) -> bool:
+        """Whether the task may write to a volume that other nodes can mount, too."""
+        ...
+
     def volume_users(self, task_id: str) -> list[VolumeUser]:
         """Return the other containers that mount a volume of the task's container."""
         ...
@@ -226,6 +230,16 @@ class EngineExecutor:
         container = self._find(task_id)
         if container is not None:
             await self._engine.wait_for(container.id, lambda c: _seen(c) != seen)
+
+    def writes_remote_volume(self, task_id: str) -> bool:
+        own = self._find(task_id)
+        return own is not None and any(
+            (volume := self._engine.volumes.record(point.name)) is None
+            or volume.driver != "local"
+            or bool(volume.options)
+            for point in own.record.mounts
+            if point.type == "volume" and not point.read_only
+        )
 
     def volume_users(self, task_id: str) -> list[VolumeUser]:
         own = self._find(task_id)

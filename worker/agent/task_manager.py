@@ -198,6 +198,8 @@ class TaskManager:
                 await self._executor.remove(self.task.id)
 
     def _restart_delay_s(self) -> float | None:
+        if self._executor.writes_remote_volume(self.task.id):
+            return None  # a successor on another node may write there by now
         now = asyncio.get_running_loop().time()
         return restart_delay_s(self.task, self.status.state, [now - at for at in self._restarts])
 

@@ -66,6 +66,16 @@ def test_a_task_with_a_cluster_volume_waits_for_the_leader():
     assert restart_delay_s(task, TaskState.FAILED, ()) is None
 
 
+@pytest.mark.parametrize(("volume", "starts"), [("plain", 2), ("nfs", 1)])
+async def test_a_task_on_a_file_server_waits_for_the_leader(tmp_path, volume, starts):
+    task = task_with()
+    async with node(tmp_path, task) as (engine, _):
+        engine.mounted[task.id], engine.remote_volumes = {volume}, {"nfs"}
+        engine.exit(task.id, 1)
+        await asyncio.sleep(60)
+        assert len(engine.started) == starts
+
+
 async def test_an_end_that_no_leader_has_stored_is_taken_back(tmp_path):
     task, leaders = task_with(), ["m1"]
     async with node(tmp_path, task, lambda: bool(leaders)) as (engine, tasks):
