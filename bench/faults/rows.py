@@ -117,7 +117,8 @@ def hiccup(fault: str, *, leader: bool, seconds: float = HICCUP_S) -> Row:
         record.mark("back")
         site.wait_node(home, "ready")
         time.sleep(_AFTERWARDS_S)
-        _finish_job(site, record)
+        if site.has_visitors:  # under a new leader, Swarm's job does not end
+            _finish_job(site, record)
 
     return Row(
         title=f"{'the leader' if leader else 'a node'} is {fault} for {seconds:g} s",

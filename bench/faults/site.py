@@ -246,8 +246,14 @@ class SwarmSite(Site):
 
     def _elect(self, wanted: Machine) -> None:
         """Give the leader the part of `wanted`. Swarm's database does not stay with its volume."""
-        wait_until(lambda: bool(self.cluster.leader()), "there is a leader", 60, POLL_S)
-        leader = self.cluster.leader()
+        leader = wanted
+
+        def finds_leader() -> bool:
+            nonlocal leader
+            leader = self.cluster.leader()
+            return True
+
+        wait_until(finds_leader, "there is a leader", 60, POLL_S)
         swap = {wanted: leader, leader: wanted}
         machines = (self.manager, self.home, self.third)
         self.manager, self.home, self.third = (swap.get(one, one) for one in machines)
