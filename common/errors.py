@@ -26,6 +26,7 @@ from collections.abc import Iterator
 from typing import ClassVar
 
 from common.printable import printable
+from common.reasons import Reason
 
 # Numbers of OSErrors that mean that a disk is full, read-only or corrupt.
 DISK_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO)
@@ -37,6 +38,12 @@ class ShoalError(Exception):
     """Base of all errors whose message is meant for a user. It never shows credentials."""
 
     http_status: ClassVar[int] = 500
+    reason = Reason.NONE
+
+    def __init__(self, *args: object, reason: Reason = Reason.NONE) -> None:
+        super().__init__(*args)
+        if reason:
+            self.reason = reason
 
     def __str__(self) -> str:
         return printable(super().__str__())
@@ -161,6 +168,15 @@ def machine_errors() -> Iterator[None]:
             raise
         place = f": {error.filename}" if error.filename is not None else ""
         raise ShoalError(f"on the daemon's machine: {error.strerror}{place}") from error
+
+
+def reason_of(error: BaseException | None) -> Reason:
+    """Return the code of `error`, or else that of the error from which it was raised."""
+    while error is not None:
+        if isinstance(error, ShoalError) and error.reason:
+            return error.reason
+        error = error.__cause__
+    return Reason.OTHER
 
 
 def describe(error: BaseException) -> str:

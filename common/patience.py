@@ -4,7 +4,8 @@ The leader follows these rules for deployments, and the command for changes of s
 """
 
 import enum
-import re
+
+from common.reasons import DEPENDENCIES, Reason
 
 ATTEMPTS = 3  # a slot must fail at least this often
 REJECTED_S = 5.0  # seconds for which nodes must have rejected the tasks of a slot
@@ -17,9 +18,11 @@ CRASHING_MAX_S = 60.0
 # added, because old tasks may still hold what the new ones need. They may have the previous
 # spec, so its period counts if it is longer.
 BLOCKED_S = 20.0
-_DEPENDENCY = re.compile(r"waits for (the update of )?service ")
-_HOME = re.compile(
-    r"waits for (a choice: |its volumes |service \S+ to stop,|\S+, which .* has its volume)"
+_TAKE_THEIR_TIME = (
+    Reason.BACKUP_HOOK,
+    Reason.VOLUME_MOVING,
+    Reason.VOLUME_IN_USE,
+    Reason.PREDECESSOR_STOPPING,
 )
 
 
@@ -33,13 +36,13 @@ class Activity(enum.IntEnum):
     PULLING = 4
 
 
-def of_waiting(reason: str, *, has_cluster_volume: bool) -> tuple[Activity, str]:
-    """Return the activity of a task that waits, and `reason` if the wait may be in vain."""
-    if _HOME.match(reason):
-        return Activity.BLOCKED, reason
-    if _DEPENDENCY.match(reason):
-        return (Activity.BLOCKED if "does not exist" in reason else Activity.IDLE), reason
-    # A volume may be being moved, or being created by a storage plugin.
-    if reason.startswith("wait") or has_cluster_volume:
+def of_waiting(reason: Reason, text: str, *, has_cluster_volume: bool) -> tuple[Activity, str]:
+    """Return the activity of a task that waits, and `text` if the wait may be in vain."""
+    if reason in (Reason.VOLUME_HOME, Reason.SECOND_WRITER, Reason.DEPENDENCY_MISSING):
+        return Activity.BLOCKED, text
+    if reason in DEPENDENCIES:
+        return Activity.IDLE, text
+    # A storage plugin may still be creating the volume.
+    if reason in _TAKE_THEIR_TIME or has_cluster_volume:
         return Activity.TRYING, ""
-    return Activity.BLOCKED, reason
+    return Activity.BLOCKED, text

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from cli.daemon.connection import PIECE, Body, Connection, Response, TcpConnection, UnixConnection
 from cli.daemon.errors import ApiError, CliError, ConnectionLost, HttpError, NoAnswer
+from common import reasons
 from common.numbers import is_number
 
 if TYPE_CHECKING:
@@ -182,7 +183,8 @@ class Client:
         except (OSError, HttpError) as error:
             raise NoAnswer(self._no_answer(connection, error, method)) from error
         if response.status >= 400:
-            raise ApiError(response.status, _message(response))
+            code = response.headers.get(reasons.HEADER.lower(), "")
+            raise ApiError(response.status, _message(response), code)
         stale = response.headers.get("shoal-stale")
         self.was_stale |= stale is not None
         if stale is not None and self._note is not None:
@@ -219,7 +221,7 @@ class Client:
         status = int(start.split(b" ", 2)[1])
         if status >= 400:
             with raw:
-                raise ApiError(status, _refusal(raw, start, rest))
+                raise _refusal(status, raw, start, rest)
         raw.settimeout(None)
         return raw, rest
 
@@ -400,12 +402,10 @@ def _said(data: bytes) -> str:
         return data.decode(errors="replace").strip()
 
 
-def _refusal(raw: socket.socket, head: bytes, rest: bytes) -> str:
-    length = 0
-    for line in head.split(b"\r\n")[1:]:
-        name, _, value = line.partition(b":")
-        if name.strip().lower() == b"content-length":
-            length = int(value)
+def _refusal(status: int, raw: socket.socket, head: bytes, rest: bytes) -> ApiError:
+    lines = (line.partition(":") for line in head.decode("latin-1").split("\r\n")[1:])
+    headers = {name.strip().lower(): value.strip() for name, _, value in lines}
+    length = int(headers.get("content-length", 0))
     while len(rest) < length and (piece := raw.recv(PIECE)):
         rest += piece
-    return _said(rest)
+    return ApiError(status, _said(rest), headers.get(reasons.HEADER.lower(), ""))

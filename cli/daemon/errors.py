@@ -3,6 +3,9 @@
 from collections.abc import Callable
 from typing import TypeVar
 
+from common import legacy_messages, reasons
+from common.reasons import Reason
+
 T = TypeVar("T")
 
 
@@ -13,9 +16,14 @@ class CliError(Exception):
 class ApiError(CliError):
     """The daemon refused a request."""
 
-    def __init__(self, status: int, message: str) -> None:
+    def __init__(self, status: int, message: str, code: str = "") -> None:
         super().__init__(message)
         self.status = status
+        self._code = code
+
+    @property
+    def reason(self) -> Reason:
+        return reasons.parse(self._code) or legacy_messages.error_reason(self.status, str(self))
 
 
 class NoAnswer(CliError):

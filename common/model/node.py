@@ -5,8 +5,10 @@ import enum
 
 import msgspec
 
+from common import legacy_messages, reasons
 from common.model.base import Annotations, Model, Object, Version
 from common.model.task import Platform, Resources
+from common.reasons import Reason
 
 # Nodes do not follow the cluster to a smaller MTU. Below it, encrypted networks have no room for
 # IPv6, so a single node could take their addresses from the containers of all others.
@@ -140,6 +142,11 @@ class NodeStatus(Model, frozen=True, kw_only=True):
     # which they are replaced, unless their service has a `loss_grace`
     awaited_until: dt.datetime | None = None
     reached_by: str = ""  # id of a node that reaches this silent one, unlike the leader
+    reason_code: str = ""  # read it through `reason`: earlier releases neither set nor keep it
+
+    @property
+    def reason(self) -> Reason:
+        return reasons.parse(self.reason_code) or legacy_messages.node_reason(self.message)
 
 
 class ManagerStatus(Model, frozen=True, kw_only=True):

@@ -7,9 +7,11 @@ from collections.abc import Mapping
 
 import msgspec
 
+from common import legacy_messages, reasons
 from common.model.base import ZERO_TIME, Annotations, Model, Object, Version
 from common.model.extension_labels import BACKUP_OF, STACK
 from common.model.mounts import Mount
+from common.reasons import Cause, Reason
 
 SECOND = 1_000_000_000  # one second in nanoseconds, the unit of durations in Docker's JSON
 RESTART_DELAY_NS = 5 * SECOND  # the default of `RestartPolicy.delay`
@@ -309,6 +311,25 @@ class TaskStatus(Model, frozen=True, kw_only=True):
     image_volumes: tuple[str, ...] = ()
     # Paths in the container at which the application's file was kept instead of the project's
     kept_files: tuple[str, ...] = ()
+    # Read these through `reason` and `subject`: earlier releases neither set nor keep them.
+    reason_code: str = ""
+    reason_subject: str = ""
+
+    @property
+    def reason(self) -> Reason:
+        known = reasons.parse(self.reason_code)
+        return known or legacy_messages.task_reason(self.message, self.err)
+
+    @property
+    def subject(self) -> str:
+        """Return the name of the volume or network that keeps the task from a node, or ""."""
+        return self.reason_subject if self.reason_code else legacy_messages.task_subject(self.err)
+
+    def with_cause(self, cause: Cause) -> "TaskStatus":
+        """Return this status with another `err`, and the code that belongs to it."""
+        return msgspec.structs.replace(
+            self, err=cause.text, reason_code=cause.reason.value, reason_subject=cause.subject
+        )
 
 
 class NetworkAttachment(Model, frozen=True, kw_only=True):

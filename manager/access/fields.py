@@ -121,7 +121,9 @@ SHOWN: dict[type[Struct], Fields] = {kind: WRITTEN[kind] for kind in _AS_WRITTEN
     service.ServiceSpec: WRITTEN[service.ServiceSpec],
     service.Endpoint: Fields("spec ports virtual_ips"),
     service.VirtualIP: Fields("network_id addr"),
-    service.UpdateStatus: Fields("state started_at completed_at rebalancing", "message"),
+    service.UpdateStatus: Fields(
+        "state started_at completed_at rebalancing", "message reason_code"
+    ),
     service.JobStatus: Fields("job_iteration last_execution next_execution skipped_at replacing"),
     task.TaskSpec: Fields(
         "container_spec placement runtime networks",
@@ -141,7 +143,7 @@ SHOWN: dict[type[Struct], Fields] = {kind: WRITTEN[kind] for kind in _AS_WRITTEN
     ),
     task.TaskStatus: Fields(
         "timestamp state container_status port_status node_address boot_id",
-        "message err image_volumes kept_files",
+        "message err reason_code reason_subject image_volumes kept_files",
     ),
     task.ContainerStatus: Fields("container_id pid exit_code"),
     task.PortStatus: Fields("ports"),
@@ -170,7 +172,9 @@ SHOWN: dict[type[Struct], Fields] = {kind: WRITTEN[kind] for kind in _AS_WRITTEN
     node.EngineDescription: Fields("engine_version labels plugins"),
     node.EnginePlugin: Fields("type name"),
     node.TLSInfo: Fields("trust_root cert_issuer_subject cert_issuer_public_key"),
-    node.NodeStatus: Fields("state addr down_since awaited_until reached_by", "message"),
+    node.NodeStatus: Fields(
+        "state addr down_since awaited_until reached_by", "message reason_code"
+    ),
     node.ManagerStatus: Fields("leader reachability addr raft_id"),
 }
 

@@ -13,6 +13,7 @@ from common.model.extension_labels import STACK
 from common.model.node import Availability, Node, NodeState
 from common.model.service import Service
 from common.model.task import Task, TaskSpec, TaskState
+from common.reasons import UPDATE_HELD, Reason
 from manager.control.chunked import by_age
 from manager.orchestrator import absent_nodes, dependencies, time_limit, update
 from manager.orchestrator.global_services import takes_new
@@ -241,8 +242,10 @@ def _kept_by_pause(view: View, service: Service, tasks: Sequence[Task]) -> str:
 def update_waits(service: Service) -> str:
     """Return why the update of `service` waits, or ""."""
     status = service.update_status
-    reason = status.message.partition(" ")[2] if status is not None else ""
-    return reason if reason.startswith("waits for ") and update.is_under_way(service) else ""
+    if status is None or status.reason not in (*UPDATE_HELD, Reason.TASK_UNPLACED):
+        return ""
+    # The first word is "update" or "rollback".
+    return status.message.partition(" ")[2] if update.is_under_way(service) else ""
 
 
 def given_up(tasks: Sequence[Task]) -> list[Task]:

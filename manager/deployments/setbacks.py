@@ -10,11 +10,11 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from common import patience
-from common.model import port_wait
 from common.model.deployment import Step
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.patience import Activity
+from common.reasons import UPDATE_HELD, Reason
 from manager.deployments.progress import NO_NODE, Progress, ending, update_waits
 from manager.orchestrator import update
 from manager.orchestrator.reconcile_state import Key, has_exited, is_active, key_of
@@ -111,8 +111,8 @@ class Setbacks:
     def _states(self, service: Service, tasks: Sequence[Task]) -> Iterator[tuple[Activity, str]]:
         """Yield what the service and its tasks are doing, and the reason if that may be in vain."""
         waits, mode = update_waits(service), service.spec.mode
-        if waits and not waits.startswith("waits for task "):
-            yield patience.of_waiting(waits, has_cluster_volume=False)
+        if waits and (status := service.update_status) and status.reason in UPDATE_HELD:
+            yield patience.of_waiting(status.reason, waits, has_cluster_volume=False)
         elif update.is_under_way(service) and not waits:
             yield Activity.TRYING, ""
         elif not tasks and (mode.global_ is not None or mode.global_job is not None):
@@ -122,8 +122,10 @@ class Setbacks:
             if state is TaskState.COMPLETE or (state is TaskState.RUNNING and not mode.is_job):
                 continue
             if not state.has_node and reason:
-                yield patience.of_waiting(reason, has_cluster_volume=bool(mounts(task.spec)))
-            elif task.status.message == port_wait.OVERDUE:
+                yield patience.of_waiting(
+                    task.status.reason, reason, has_cluster_volume=bool(mounts(task.spec))
+                )
+            elif task.status.reason is Reason.NOT_LISTENING:
                 yield Activity.BLOCKED, reason
             elif reason or (service.id, key_of(task)) in self._failures:
                 yield Activity.TRYING, ""

@@ -12,6 +12,7 @@ from cli.daemon.errors import CliError
 from cli.flags.service.mode import mode_name
 from cli.output import format as fmt
 from cli.output.views.tasks import slot
+from common import legacy_messages
 from common.model import port_wait
 from common.model.extension_labels import ROUTE
 from common.patience import (
@@ -181,7 +182,11 @@ def _service_state(service: Service, *, is_empty: bool) -> tuple[Activity, str]:
 
 def _waiting(task: Mapping[str, Any], reason: str) -> tuple[Activity, str]:
     mounts = ((task.get("Spec") or {}).get("ContainerSpec") or {}).get("Mounts") or ()
-    return of_waiting(reason, has_cluster_volume=any(m.get("Type") == "cluster" for m in mounts))
+    return of_waiting(
+        legacy_messages.task_reason("", reason),
+        reason,
+        has_cluster_volume=any(m.get("Type") == "cluster" for m in mounts),
+    )
 
 
 def _is_wanted(task: Task) -> bool:

@@ -132,7 +132,7 @@ def test_the_cluster_is_the_first_object_of_a_snapshot() -> None:
 # `Checks` and `Description` again. The cluster's next change to a new release writes `Release`
 # again. An agent reports `ImageVolumes` again when it gets its task without them.
 # `AwaitedUntil` and `ReachedBy` describe one absence of a node, which an older leader treats in its
-# own way.
+# own way. A missing reason code is decoded from its message.
 WRITTEN_AGAIN = {
     ("cluster", "Release"),
     ("node", "Listener"),
@@ -142,6 +142,10 @@ WRITTEN_AGAIN = {
     ("node", "Status.ReachedBy"),
     ("node", "Description.Addresses4"),
     ("task", "Status.ImageVolumes"),
+    ("task", "Status.ReasonCode"),
+    ("task", "Status.ReasonSubject"),
+    ("node", "Status.ReasonCode"),
+    ("service", "UpdateStatus.ReasonCode"),
 }
 
 

@@ -1,0 +1,104 @@
+"""Reason codes: what a message says, for programs. Decisions read these, and never the message.
+
+The code is set where the message is written. Statuses store it in `reason_code`, and the API sends
+that of an error in a header, so the texts stay as Docker's clients know them. The names are stored
+and sent in lower case: add new ones, but rename none.
+"""
+
+import enum
+from typing import NamedTuple
+
+HEADER = "Shoal-Reason"
+
+
+class Reason(enum.StrEnum):
+    NONE = ""
+    OTHER = enum.auto()  # an error on which no decision depends
+
+    # A task or an update waits before scheduling.
+    DEPENDENCY = enum.auto()  # for another service to start, be healthy, or be updated
+    DEPENDENCY_INCOMPLETE = enum.auto()  # for a job, such as a migration
+    DEPENDENCY_MISSING = enum.auto()
+    BACKUP_HOOK = enum.auto()
+    VOLUME_MOVING = enum.auto()  # or being restored
+    NETWORK_FULL = enum.auto()
+
+    # The scheduler has found no node.
+    NO_ROOM = enum.auto()  # the only reason for which an update stops a working task
+    CROWDED_OUT = enum.auto()  # no room even without the task that this one replaces
+    NODES_UNFIT = enum.auto()  # each node lacks something, whatever runs on it
+    NO_NEIGHBOR = enum.auto()  # the nodes are unfit, or not near a required other service
+    VOLUME_HOME = enum.auto()  # the node with its volumes is unavailable, or has to be chosen
+    SECOND_WRITER = enum.auto()  # another service runs the same program on its volume
+    PREDECESSOR_STOPPING = enum.auto()  # an earlier task still has its port or volume
+
+    # A task waits on its node.
+    VOLUME_IN_USE = enum.auto()
+    AWAITING_PORT = enum.auto()
+    NOT_LISTENING = enum.auto()  # AWAITING_PORT for too long
+
+    # A task could not start.
+    BAD_COMMAND = enum.auto()
+    PORT_TAKEN = enum.auto()
+    HAPROXY_MISSING = enum.auto()
+    BIND_SOURCE_MISSING = enum.auto()
+    SHARED_IMAGE_LOST = enum.auto()
+    REGISTRY_UNREACHABLE = enum.auto()
+    REGISTRY_DENIED = enum.auto()
+    IMAGE_MISSING = enum.auto()
+
+    # A task has ended.
+    CRASHED = enum.auto()
+    OUT_OF_MEMORY = enum.auto()
+    UNHEALTHY = enum.auto()
+    TIME_LIMIT = enum.auto()
+    INTERRUPTED = enum.auto()
+    NEVER_PLACED = enum.auto()
+
+    # Updates
+    TASK_UNPLACED = enum.auto()
+    TASK_FAILED = enum.auto()  # so the update is paused, or being rolled back
+    REBALANCING_FAILED = enum.auto()
+
+    # Nodes
+    NODE_LEFT = enum.auto()
+    NODE_CLONED = enum.auto()
+    DISK_FULL = enum.auto()
+    MANAGER_PAUSED = enum.auto()  # its disk is full, too
+
+    # Errors of the API
+    NO_LEADER = enum.auto()
+    UNKNOWN_ROUTE = enum.auto()  # to the daemon, or to the leader to which it forwards
+    OUT_OF_SEQUENCE = enum.auto()
+    ALREADY_MEMBER = enum.auto()
+    PEER_TIMEOUT = enum.auto()
+    LOGIN_REQUIRED = enum.auto()
+    ARCHIVE_INCOMPLETE = enum.auto()
+    DOCKERFILE_SYNTAX = enum.auto()
+
+
+DEPENDENCIES = (Reason.DEPENDENCY, Reason.DEPENDENCY_INCOMPLETE, Reason.DEPENDENCY_MISSING)
+# Why an update replaces no task yet
+UPDATE_HELD = (*DEPENDENCIES, Reason.BACKUP_HOOK, Reason.VOLUME_MOVING)
+NO_SUITABLE_NODE = (Reason.NO_ROOM, Reason.CROWDED_OUT, Reason.NODES_UNFIT, Reason.NO_NEIGHBOR)
+
+_BY_CODE = {reason.value: reason for reason in Reason}
+
+
+def parse(code: str) -> Reason:
+    """Return the reason with this code, or NONE if only a later release knows it."""
+    return _BY_CODE.get(code, Reason.NONE)
+
+
+class Cause(NamedTuple):
+    """A message with its code. `subject` is the volume or network that is in the way, if any."""
+
+    reason: Reason = Reason.NONE
+    text: str = ""
+    subject: str = ""
+
+    def __bool__(self) -> bool:
+        return bool(self.text)
+
+
+NO_CAUSE = Cause()
