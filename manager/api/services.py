@@ -34,6 +34,7 @@ from common.model.task import (
 from manager.access.judge import check_names
 from manager.api import admission, ingress, service_warnings
 from manager.api.list_filters import Filters, Test, one_of, select
+from manager.deployments.runs import check_no_server_runs
 from manager.orchestrator import update
 from manager.orchestrator.conflicts import check_among_others
 from manager.orchestrator.cron_jobs import run_again
@@ -198,6 +199,7 @@ class Services:
             now = self._clock.now()
             if back:
                 changed = _rolled_back(tx, service, rollback_to, now)
+                check_no_server_runs(tx, service, changed)
                 changed = _run_again(changed, now, forced=False)
                 tx.put(_with_credentials(changed, service, auth, auth_from))
             else:
@@ -280,6 +282,7 @@ def put_changed(
     NotSupported for fields that cannot change.
     """
     changed = _updated(tx, service, spec, now)
+    check_no_server_runs(tx, service, changed)
     if changed is not service:
         forced = service.spec.task_template.force_update != spec.task_template.force_update
         changed = _run_again(changed, now, forced=forced)

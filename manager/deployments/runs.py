@@ -278,6 +278,25 @@ def _check_not_twice(
         )
 
 
+def check_no_server_runs(view: View, before: Service, wanted: Service) -> None:
+    """Raise Conflict if `wanted` would start beside a run that has taken its server's place."""
+    if _keeps_running(before) or wanted.spec.mode.is_job or not defaults.replicas(wanted.spec):
+        return
+    name = before.spec.name
+    for run in view.all(Service):
+        own = run.spec.task_template.container_spec
+        if run.spec.labels.get(labels.RUN_OF) != name or run.pending_delete or own is None:
+            continue
+        is_server = databases.is_named(own) or _is_own_command(before, own)
+        has_ended = any(task.status.state.has_ended for task in view.find(Task, service_id=run.id))
+        if is_server and not has_ended and (written := _written(own)):
+            raise Conflict(
+                f"a command of `stack run` has started the server of {name} on {written[0]}, and "
+                f"a second one can destroy its data; wait for it, or end it: "
+                f"shoal service rm {run.spec.name}"
+            )
+
+
 def _written(container: ContainerSpec) -> list[str]:
     """Return the volumes and paths of the node to which `container` can write, volumes first."""
     mounts = sorted(container.mounts, key=lambda mount: mount.type == "bind")

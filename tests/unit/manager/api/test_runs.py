@@ -17,6 +17,7 @@ from common.model.volume import VolumeHome
 from common.protocol.endpoint_table import NetworkChange, OverlayEndpoint, ServiceEntry
 from manager.api import validate
 from manager.api.runs import put_run
+from manager.api.services import put_changed
 from manager.deployments import runs
 from manager.dispatcher.assignments.endpoint_entries import service_entries
 from manager.volume_rules import users
@@ -225,3 +226,19 @@ async def test_for_a_run_a_name_means_the_service_of_its_own_stack():
     table = Table()
     table.apply(NetworkChange(puts=(job.item, own, *databases)))
     assert lookup(table, [Scope("net", "net", own.address)], "db").addresses == ["10.0.1.2"]
+
+
+async def test_a_service_is_not_scaled_up_beside_a_run_of_its_server():
+    db = service(replicas=0)
+    store = await stored(node("a", "data"), db, home(db, "a"))
+
+    async def scale(count):
+        await store.update(lambda tx: put_changed(tx, db, service(replicas=count).spec, tx.now))
+
+    await run(store, "ls")
+    server = await run(store)
+    await scale(0)
+    with pytest.raises(Conflict, match=f"shoal service rm {server.spec.name}"):
+        await scale(1)
+    await store.update(lambda tx: tx.put(build.task(server, state=TaskState.COMPLETE)))
+    await scale(1)
