@@ -164,9 +164,10 @@ class Builds:
             )
         state_dir = self._running.parent.parent  # each of its directories may be on another disk
         disks = (self._running, state_dir / "images", state_dir / "containers")
-        await disk_reserve.check(disks)
+        await disk_reserve.check(disks, self._free_cache, disk_reserve.HEADROOM)
         try:
-            work, watch = self._builder.build(request, chunks, report), disk_reserve.watch(disks)
+            work = self._builder.build(request, chunks, report)
+            watch = disk_reserve.watch(disks, self._free_cache)
             async with race(work, watch, cancel_once=True, name="build") as (working, watching):
                 if not working.done():
                     watching.result()
@@ -181,6 +182,10 @@ class Builds:
                     extra={"why": str(error)},
                 )
             self._background.start(self._shrink(), "shrink the cache of builds")
+
+    async def _free_cache(self, missing: int) -> None:
+        total = _CachedLayers(await self.cached(), self._images).total
+        await self.prune(lambda one: not one.shared, keep=max(total - missing, 0))
 
     async def _shrink(self) -> None:
         """Remove the least recently used steps from the build cache, until it has `_STEPS` steps.

@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 
 from common.asyncio_tasks import read_in_thread
@@ -11,13 +11,22 @@ from common.disk.consumers import size_text
 from common.errors import Unavailable
 
 LOOK_S = 0.2  # in this time, a fast disk takes a fifth of the largest reserve
+HEADROOM = 3  # a build starts with this, because it can fill a small disk between two looks
+
+FreeCache = Callable[[int], Awaitable[None]]  # takes the number of bytes that are missing
 
 
-async def check(directories: Sequence[Path]) -> None:
-    """Raise Unavailable if one of `directories` is on a disk that has only its reserve left."""
+async def check(directories: Sequence[Path], free_cache: FreeCache, headroom: int = 0) -> None:
+    """Raise Unavailable if one of `directories` is on a disk that has only its reserve left.
+
+    Before that, and if there are not `headroom` times the reserve beyond it, free build cache.
+    """
     for directory in directories:
         with contextlib.suppress(OSError):  # the build reports a disk that fails
             room = await read_in_thread(disk_room.read_room, directory)
+            if room.free < (1 + headroom) * room.reserve:
+                await free_cache((1 + HEADROOM) * room.reserve - room.free)
+                room = await read_in_thread(disk_room.read_room, directory)
             if room.free < room.reserve:
                 raise Unavailable(
                     f"the disk of {directory} has no room for this build: its last "
@@ -26,8 +35,8 @@ async def check(directories: Sequence[Path]) -> None:
                 )
 
 
-async def watch(directories: Sequence[Path]) -> None:
+async def watch(directories: Sequence[Path], free_cache: FreeCache) -> None:
     """Repeat `check` until it raises Unavailable."""
     while True:
         await asyncio.sleep(LOOK_S)
-        await check(directories)
+        await check(directories, free_cache)

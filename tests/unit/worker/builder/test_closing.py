@@ -30,6 +30,7 @@ class World:
         images = SimpleNamespace(build_cache=SimpleNamespace(save=self._save))
         self.builds = Builds(cast(Any, engine), cast(Any, images), LoopClock(), directory)
         self.builds._builder = cast(Any, SimpleNamespace(build=self._build))
+        self.builds._free_cache = lambda _: asyncio.sleep(0)
         work = self.builds.build(Request(), None, cast(Any, None))
         self.client = asyncio.get_running_loop().create_task(work, name="client")
 

@@ -9,9 +9,11 @@ from typing import Any, cast
 import pytest
 
 from common.clock import SystemClock
+from common.disk import disk_room
 from common.disk.remove_tree import remove_tree
 from common.errors import Unavailable
 from worker.builder.build_service import Builds, Cached
+from worker.builder.request import Request
 from worker.engine.model.container import BUILD
 from worker.images.store.build_cache import BuildCache, Step
 from worker.images.store.index import Layer, Record
@@ -77,6 +79,21 @@ async def test_prune_removes_the_longest_unused_steps_until_the_limit(builds: Bu
     assert gone == []  # the base image and three layers have exactly this size
     gone, freed = await builds.prune(lambda _: True, keep=30)
     assert (gone, freed) == (["a", "c"], 10)
+
+
+async def test_a_build_frees_the_cache_before_it_fails_for_lack_of_room(builds, monkeypatch):
+    def read_room(_):
+        is_full = any(one.key == "c" for one in builds._images.build_cache)
+        return disk_room.Room(10**9, 0 if is_full else 10**8)
+
+    async def build(*_):
+        return "built"
+
+    monkeypatch.setattr(disk_room, "read_room", read_room)
+    builds._builder = SimpleNamespace(build=build, mounts_in_use=set)
+    assert await builds.build(Request(), None, None) == "built"
+    assert [one.key for one in await builds.cached()] == ["b", "d"]
+    await builds.close()
 
 
 async def test_prune_also_removes_cache_mounts(builds: Builds, tmp_path: Path) -> None:
