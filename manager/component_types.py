@@ -30,6 +30,7 @@ class Term(msgspec.Struct, frozen=True):
     restores: Any = None
     returns: Any = None
     notifier: Any = None  # its `run` needs the manager's history
+    routes: Any = None  # its `count_requests` needs the manager's connections to nodes
     backups: Any = None
     plans: Any = None
     repository_restores: Any = None

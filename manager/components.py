@@ -157,6 +157,7 @@ class ManagerParts:
             clock=self._clock,
             managers=lambda: managers_of(self._raft.status),
             call=partial(webhook.call, self._proxies),
+            traffic=route_checks.traffic,
         )
         return Term(
             dispatcher,
@@ -166,6 +167,7 @@ class ManagerParts:
             restores=restores,
             returns=returns,
             notifier=notifier,
+            routes=route_checks,
             backups=backups,
             plans=Plans(store=self._store, asks=asks, ids=self._ids, own_id=own_id),
             repository_restores=RepositoryRestores(self._store, restores, backups.repository),

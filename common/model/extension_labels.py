@@ -32,6 +32,7 @@ ROUTE_CERT = "shoal.route.cert"
 ROUTE_REDIRECT = "shoal.route.redirect"
 ROUTE_STRIP = "shoal.route.strip"
 ROUTE_PASSWORD = "shoal.route.password"
+ROUTE_CHECK = "shoal.route.check"
 ROUTE_TIMEOUT = "shoal.route.timeout"
 ROUTE_TRUSTED = "shoal.route.trusted"  # on the proxy's service: who may send X-Forwarded-For
 # On a service: on or off. On the cluster: number of tasks to move per minute

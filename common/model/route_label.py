@@ -10,7 +10,7 @@ from collections.abc import Mapping
 
 from common.errors import Invalid
 from common.model.extension_labels import ROUTE
-from common.model.routes import WILDCARD
+from common.model.routes import CHECK_OFF, WILDCARD
 
 ROUTES_MAX = 100  # of one service
 _HOST_MAX = 253
@@ -73,6 +73,17 @@ def hosts(label: str, text: str) -> tuple[str, ...]:
     if len(found) > ROUTES_MAX:
         raise Invalid(f"label {label} has {len(found)} hosts; use {ROUTES_MAX} at most")
     return tuple(found)
+
+
+def check(label: str, text: str) -> str:
+    """Return `text` if it is a path, with or without a query, or "off". Raises Invalid."""
+    is_path = len(text) <= _PATH_MAX and re.fullmatch(r"/[A-Za-z0-9._~%/?&=+,:@-]*", text)
+    if not is_path and text != CHECK_OFF:
+        raise Invalid(
+            f"label {label} = {text[:80]!r} is not a path; write one such as /health, URL-encoded "
+            f"and with at most {_PATH_MAX} characters, or {CHECK_OFF}"
+        )
+    return text
 
 
 def _route(text: str) -> Route:

@@ -16,13 +16,21 @@ PROXY_MAC = "02:53"
 MARK = "Shoal-Proxy"
 NO_ROUTE, NO_TASK, NO_RESPONSE = "no-route", "no-task", "no-response"
 HEALTH_PATH = "/shoal-health"  # a proxy answers it with 200, unless the request matches a route
-PROBE_AGENT = "shoal"  # the user agent of the leader's requests to routes
+PROBE_AGENT = "shoal"  # the user agent of Shoal's own requests to routes
+CHECK_OFF = "off"  # as the label shoal.route.check: any status is right
 WILDCARD = "*."  # a host that begins like this stands for all names with one more label
 
 
 def wildcard_of(host: str) -> str:
     """Return the wildcard that stands for `host`, such as *.example.com for a.example.com."""
     return WILDCARD + host.partition(".")[2]
+
+
+def check_path(prefix: str, check: str) -> str:
+    """Return the page that shows whether the route with the path `prefix` works."""
+    if check in ("", CHECK_OFF):
+        return prefix or "/"
+    return check if f"{check.partition('?')[0]}/".startswith(f"{prefix}/") else prefix + check
 
 
 def is_proxy(task: "Task") -> bool:

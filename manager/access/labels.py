@@ -17,6 +17,7 @@ _SETTINGS = frozenset({
     labels.REBALANCE, labels.VOLUMES, labels.BACKUP, labels.BACKUP_BY, labels.BACKUP_PAUSE,
     labels.SOURCES, labels.API, labels.API_STACKS, labels.OPEN_TO, labels.TIME_LIMIT, labels.RUN_OF,
     labels.ROUTE_REDIRECT, labels.ROUTE_STRIP, labels.ROUTE_PASSWORD, labels.ROUTE_TIMEOUT,
+    labels.ROUTE_CHECK,
     labels.VOLUMES_WITH,
 })  # fmt: skip
 # `discover` does not see these, because a command can have a password.

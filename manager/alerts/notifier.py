@@ -20,6 +20,7 @@ from manager.api.manager_status import Managers
 from manager.diagnosis.every_problem import every_problem
 from manager.diagnosis.problems import Problem
 from manager.history.timeline import TimelineEntry
+from manager.routes.traffic import Traffic
 from manager.store.store import Store, Tx
 
 log = logging.getLogger(__name__)
@@ -45,7 +46,16 @@ class _Receiver(msgspec.Struct):
 class Notifier:
     """Sends first and stores afterwards, so a new leader can repeat a message."""
 
-    def __init__(self, *, store: Store, clock: Clock, managers: Managers, call: Call) -> None:
+    def __init__(
+        self,
+        *,
+        store: Store,
+        clock: Clock,
+        managers: Managers,
+        call: Call,
+        traffic: Traffic | None = None,
+    ) -> None:
+        self._traffic = traffic
         self._store = store
         self._clock = clock
         self._managers = managers
@@ -85,7 +95,9 @@ class Notifier:
         view, managers, now = self._store.view(), self._managers(), self._clock.now()
         try:
             async with asyncio.timeout(DIAGNOSIS_S):
-                return await every_problem(view, view, managers, [*history()], now, self._own_id())
+                return await every_problem(
+                    view, view, managers, [*history()], now, self._own_id(), traffic=self._traffic
+                )
         except Exception:  # it must not stop the leader
             log.exception("cannot look for the errors that alerts report")
             return None

@@ -5,7 +5,7 @@ All that it needs is in the store, so a new leader goes on where the last one st
 
 import dataclasses
 import datetime as dt
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Protocol
 
 from common.errors import ShoalError
@@ -13,6 +13,7 @@ from common.model import extension_labels
 from common.model.deployment import FAILED, OVERTAKEN, RUNNING, SUCCEEDED, Deployment
 from common.model.service import Service
 from common.model.task import Task
+from common.verdict import State, Verdict
 from manager.deployments import progress
 from manager.deployments.progress import Progress
 from manager.deployments.setbacks import Failure, Setbacks
@@ -37,8 +38,8 @@ class Writes(Protocol):
 class Routes(Protocol):
     """See `route_checks.py`."""
 
-    def error(self, id: str, stack: str) -> str | None: ...
-    def forget(self, id: str) -> None: ...
+    def verdict(self, key: str, service_ids: Collection[str]) -> Verdict: ...
+    def forget(self, key: str) -> None: ...
 
 
 @dataclasses.dataclass(slots=True)
@@ -120,10 +121,10 @@ class Deployer:
             except ShoalError as error:
                 self._writes.finish(tx, deployment, FAILED, Failure(str(error)))
         elif all(one.is_ready for one in found.values()):
-            services = (one.service for one in found.values() if one.service is not None)
-            has_routes = any(extension_labels.ROUTE in one.spec.labels for one in services)
-            why = self._routes.error(deployment.id, stack) if has_routes else ""
-            if why is not None:
+            ids = {one.service.id for one in found.values() if one.service is not None}
+            state, reason = self._routes.verdict(deployment.id, ids)
+            if state is not State.WAITING:
+                why = reason if state is State.FAILED else ""
                 self._writes.finish(tx, deployment, FAILED if why else SUCCEEDED, Failure(why))
 
     def _drop(self, stack: str) -> None:

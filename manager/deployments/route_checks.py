@@ -1,88 +1,189 @@
-"""Tries the routes of a deployment whose services all run."""
+"""Tries the routes of services whose tasks all run, and compares with the time before the change.
+
+What a route answered before is only in the leader's memory. A new leader treats it as a new route,
+which has to work.
+"""
 
 import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 
+from common.clock import Clock
 from common.model import routes
-from manager.routes.listing import all_routes
-from manager.routes.status import RouteStatus, statuses, tried
-from manager.store.store import Store
+from common.model.deployment import RUNNING, Deployment
+from common.model.extension_labels import ROUTE_CHECK, STACK
+from common.model.node import Node
+from common.model.service import Service
+from common.protocol.usage_history import RouteTraffic
+from common.verdict import State, Verdict
+from manager.routes import traffic
+from manager.routes.listing import ServiceRoute, all_routes
+from manager.routes.status import RouteStatus, proxy_nodes, representatives, statuses, tried
+from manager.specs import defaults
+from manager.store.store import Event, Store, View
+from manager.store.watch import WatchLagged
 
-WAIT_S = 60.0  # without a health check, a task runs before its program listens
-SILENCE_S = 10.0  # no answer at all is no error: the leader may not be able to reach a proxy
+WAIT_S = 60.0  # a program may need this long to listen, to warm up, or to reach its database
+SHORT_WAIT_S = 20.0  # for results that are unlikely to change
 PAUSE_S = 0.25
-_SCHEMES = ("http", "https")
-_REFUSALS = (routes.NO_TASK, routes.NO_ROUTE)
+_READY = Verdict(State.READY, "")
+
+ReadCounters = Callable[[list[Node]], Awaitable[Mapping[str, Sequence[RouteTraffic]]]]
 
 
 class RouteChecks:
-    """Sends requests to routes for the deployer, which cannot wait for them itself."""
+    """Sends requests to routes for the leader's loops, which cannot wait for them."""
 
     def __init__(self, store: Store, own_id: str) -> None:
+        self.traffic = traffic.Traffic()
         self._store = store
         self._own_id = own_id
-        self._asked: dict[str, str] = {}  # id of a deployment -> its stack; not started yet
-        self._errors: dict[str, str | None] = {}
+        self._asked: dict[str, Collection[str]] = {}  # key -> ids of services; not started yet
+        self._verdicts: dict[str, Verdict] = {}
+        self._checks: dict[str, asyncio.Task[None]] = {}
+        self._worked: dict[str, bool] = {}  # by route: before the last change of its stack
         self._news = asyncio.Event()
 
-    def error(self, id: str, stack: str) -> str | None:
-        """Return why a route of `stack` does not answer, or "" if all do.
-
-        The first call for the deployment `id` starts the requests. None: they have not ended.
-        """
-        if id not in self._errors:
-            self._errors[id], self._asked[id] = None, stack
+    def verdict(self, key: str, service_ids: Collection[str]) -> Verdict:
+        """Judge the routes of these services. The first call with `key` starts the requests."""
+        if key not in self._verdicts:
+            if not self._affected_routes(self._store.view(), service_ids):
+                return _READY
+            self._verdicts[key] = Verdict(State.WAITING, "trying its routes")
+            self._asked[key] = service_ids
             self._news.set()
-        return self._errors[id]
+        return self._verdicts[key]
 
-    def forget(self, id: str) -> None:
-        self._errors.pop(id, None)
+    def forget(self, key: str) -> None:
+        self._verdicts.pop(key, None)
+        self._asked.pop(key, None)
+        if check := self._checks.pop(key, None):
+            check.cancel()
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as group:
+            group.create_task(self._follow_changes(group))
             while True:
                 await self._news.wait()
                 self._news.clear()
                 while self._asked:
-                    group.create_task(self._check(*self._asked.popitem()))
+                    key, ids = self._asked.popitem()
+                    self._checks[key] = group.create_task(self._check(key, ids))
 
-    async def _check(self, id: str, stack: str) -> None:
-        clock = asyncio.get_running_loop().time
-        start, answers = clock(), dict[str, str]()  # by the route's name
-        while id in self._errors:
+    async def count_requests(self, read: ReadCounters, clock: Clock) -> None:
+        """Fill `traffic` until cancelled."""
+        while True:
             view = self._store.view()
-            own = statuses(view, (one for one in all_routes(view) if one.stack == stack))
-            left = _unproven(own, answers)
-            for one in await tried(view, left, self._own_id) if left else ():
-                if one.answer:
-                    answers[one.name] = one.answer
-            left = _unproven(own, answers)
-            failed = [one for one in left if not one.proxies or answers.get(one.name) in _REFUSALS]
-            if not left or clock() - start >= (WAIT_S if failed else SILENCE_S):
-                if id in self._errors:
-                    self._errors[id] = _reason(answers, failed[0]) if failed else ""
-                return
-            await asyncio.sleep(PAUSE_S)
+            names = {route.name for route in all_routes(view)}
+            self.traffic.record(await read(proxy_nodes(view)) if names else {}, names, clock.now())
+            await asyncio.sleep(traffic.STEP.total_seconds())
+
+    async def _follow_changes(self, group: asyncio.TaskGroup) -> None:
+        """Try a stack's routes as soon as a change is stored, while the old tasks still answer."""
+        probes: dict[str, asyncio.Task[None]] = {}
+        with self._store.watch(kinds=frozenset({Deployment, Service})) as watcher:
+            while await watcher.wait():
+                view, changed = self._store.view(), set[str]()
+                with contextlib.suppress(WatchLagged):
+                    changed = {_changed_scope(view, event) for event in watcher.take()} - {""}
+                probes = {scope: task for scope, task in probes.items() if not task.done()}
+                for scope in sorted(changed):
+                    if scope in probes:
+                        probes[scope].cancel()
+                    probes[scope] = group.create_task(self._record_baseline(view, scope))
+
+    async def _record_baseline(self, view: View, scope: str) -> None:
+        every = all_routes(view)
+        others = {one.name for one in every if _scope(one.service) != scope}
+        self._worked = {name: did for name, did in self._worked.items() if name in others}
+        own = representatives(statuses(view, (one for one in every if one.name not in others)))
+        for one in await tried(view, own, self._own_id) if own else ():
+            if one.answer not in ("", routes.NO_ROUTE):
+                self._worked[one.name] = one.works
+
+    def _affected_routes(self, view: View, ids: Collection[str]) -> list[ServiceRoute]:
+        """Return the services' own routes, and the working ones behind which they may stand."""
+        services = filter(None, (view.get(Service, id) for id in ids))
+        scopes = {
+            _scope(one)
+            for one in services
+            if one.spec.mode.replicated is None or defaults.replicas(one.spec)
+        }
+        return [
+            one
+            for one in all_routes(view)
+            if one.service.id in ids
+            or (_scope(one.service) in scopes and self._worked.get(one.name))
+        ]
+
+    async def _check(self, key: str, ids: Collection[str]) -> None:
+        clock = asyncio.get_running_loop().time
+        start, answers = clock(), dict[str, RouteStatus]()  # by the route's name
+        while True:
+            view = self._store.view()
+            own = statuses(view, self._affected_routes(view, ids))
+            if left := _unproven(own, answers):
+                found = await tried(view, left, self._own_id)
+                answers |= {one.name: one for one in found if one.answer}
+            left = [answers.get(one.name, one) for one in _unproven(own, answers)]
+            verdicts = [judge(one, self._worked.get(one.name), clock() - start) for one in left]
+            order = (State.FAILED, State.WAITING, State.UNVERIFIED)
+            worst = min(verdicts, key=lambda one: order.index(one.state), default=_READY)
+            self._verdicts[key] = worst
+            if worst.state is not State.WAITING:
+                break
+            await asyncio.sleep(max(PAUSE_S, (clock() - start) / 20))
+        for one in own if worst.state is State.READY else ():
+            self._worked[one.name] = True
+            self.traffic.mark_verified(one.name)
 
 
-def _unproven(own: list[RouteStatus], answers: dict[str, str]) -> list[RouteStatus]:
-    """Return the routes with tasks that are not known to work.
-
-    The proxy has to know each name. But if a port has answered for one route, it does for all.
-    """
-    working = {(one.service_id, one.port) for one in own if answers.get(one.name) in _SCHEMES}
-    known = {name for name, answer in answers.items() if answer != routes.NO_ROUTE}
-    return [
-        one
-        for one in own
-        if one.tasks and not (one.name in known and (one.service_id, one.port) in working)
-    ]
+def _scope(service: Service) -> str:
+    return service.spec.labels.get(STACK) or service.id
 
 
-def _reason(answers: dict[str, str], route: RouteStatus) -> str:
-    why = f"the proxy cannot connect to port {route.port} of the tasks"
-    about = route.service
+def _changed_scope(view: View, event: Event) -> str:
+    """Return the stack, or the id of a service without one, whose change begins with `event`."""
+    new, old = event.object, event.old
+    if isinstance(new, Deployment):
+        return new.stack if event.action == "create" else ""
+    if not isinstance(new, Service) or (isinstance(old, Service) and old.spec == new.spec):
+        return ""
+    is_step = any(one.state == RUNNING for one in view.find(Deployment, stack=_scope(new)))
+    return "" if is_step else _scope(new)
+
+
+def _unproven(own: list[RouteStatus], answers: Mapping[str, RouteStatus]) -> list[RouteStatus]:
+    """Return the routes with tasks that are not known to work. The proxy has to know each name."""
+    judged = {one.name for one in representatives(own)}
+    proven = {
+        name
+        for name, one in answers.items()
+        if (one.works if name in judged else one.answer != routes.NO_ROUTE)
+    }
+    return [one for one in own if one.tasks and one.name not in proven]
+
+
+def judge(route: RouteStatus, worked: bool | None, waited_s: float) -> Verdict:
+    """Judge a route that does not work yet. `worked`: whether it did before, if that is known."""
+    state, limit_s, about, hint = State.FAILED, WAIT_S, route.service, ""
     if not route.proxies:
-        why, about = "no proxy runs", routes.PROXY
-    elif answers[route.name] == routes.NO_ROUTE:
-        why = "the proxy has not loaded it"
-    return f"route {route.name} does not answer: {why}; see: shoal why {about}"
+        text, about = "does not answer: no proxy runs", routes.PROXY
+    elif not route.answer:
+        state, limit_s = State.UNVERIFIED, SHORT_WAIT_S
+        text = "could not be tried: the leader reaches no proxy"
+    elif route.answer == routes.NO_ROUTE:
+        text = "does not answer: the proxy has not loaded it"
+    elif route.answer == routes.NO_TASK:
+        text = f"does not answer: the proxy cannot connect to port {route.port} of the tasks"
+    else:
+        text = f"fails: {route.result}"
+        hint = f"; if that is intended, set the label {ROUTE_CHECK} to another path or to off"
+        if worked is False:
+            state, limit_s = State.UNVERIFIED, SHORT_WAIT_S
+            text += ", and it failed before this change, too"
+        elif worked and route.status == 500:
+            limit_s = SHORT_WAIT_S
+    if waited_s < limit_s:
+        return Verdict(State.WAITING, f"route {route.name} {text}")
+    return Verdict(state, f"route {route.name} {text}{hint}; see: shoal why {about}")

@@ -19,10 +19,11 @@ from manager.diagnosis.crash_problems import crash_problems
 from manager.diagnosis.deployment_problems import deployment_problems
 from manager.diagnosis.path_problems import concerns
 from manager.diagnosis.problems import FULL_DISK, Problem, all_problems
-from manager.diagnosis.route_problems import tried_routes
+from manager.diagnosis.route_problems import traffic_problems, tried_routes
 from manager.diagnosis.volume_change_problems import volume_change_problems
 from manager.history.timeline import TimelineEntry
 from manager.routes import proxy_service
+from manager.routes.traffic import Traffic
 from manager.store.view import View
 
 
@@ -35,6 +36,7 @@ async def every_problem(
     own_id: str,
     *,
     only: Service | None = None,
+    traffic: Traffic | None = None,
 ) -> list[Problem]:
     """Return the problems in `view`, errors first. With `only`, those that affect this service.
 
@@ -55,7 +57,11 @@ async def every_problem(
         backups = backups_needed_by(view, only)
         found = [one for one in found if _affects(one, only, nodes, backups)] + of_proxy
     routed = [only] if only else view.find(Service, routed=True)
-    found += await request_problems(whole, routed, own_id)
+    probed = await request_problems(whole, routed, own_id)
+    errors = [one for one in found if one.severity == "error"]
+    found += probed
+    if traffic is not None:
+        found += traffic_problems(view, routed, traffic, probed + errors, now)
     return sorted(found, key=lambda problem: problem.severity)
 
 

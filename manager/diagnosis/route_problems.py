@@ -1,34 +1,95 @@
-"""Finds routes that do not answer, although their tasks run.
+"""Finds routes that do not answer, or answer with errors, although their tasks run.
 
 Tasks that do not run are reported with their service, and so are those of the proxy.
 """
 
 import asyncio
+import datetime as dt
 from collections.abc import Iterable, Iterator, Sequence
 
 from common.model import extension_labels, routes
 from common.model.node import Node
 from common.model.remedy import OR, Words, command
 from common.model.service import Service
+from common.model.task import Task, TaskState
+from common.wire.http_probe import RESPONSE_S
 from manager.diagnosis.advice import listed, update
-from manager.diagnosis.problems import Problem
+from manager.diagnosis.problems import REASONS_MAX, Problem
 from manager.routes import proxy_service
 from manager.routes.listing import routes_of
-from manager.routes.status import RESPONSE_S, RouteStatus, hanging_proxies, statuses, tried
+from manager.routes.status import RouteStatus, hanging_proxies, representatives, statuses, tried
+from manager.routes.traffic import Traffic
 from manager.store.view import View
 from manager.volume_rules.nodes import name_of
 
+RETRIES, RETRY_S = 2, 1.0  # a single response with an error is no outage
+
 
 async def tried_routes(view: View, services: Sequence[Service], own_id: str) -> list[Problem]:
-    """Try one route for each port of each of `services`. Return the problems."""
-    found = statuses(view, (route for service in services for route in routes_of(service)))
-    some = {(route.service_id, route.port): route for route in reversed(found)}
+    """Try some routes for each port of each of `services`. Return the problems."""
+    some = representatives(statuses(view, (one for of in services for one in routes_of(of))))
     if not some and all(service.spec.name != routes.PROXY for service in services):
         return []
     answers, hanging = await asyncio.gather(
-        tried(view, [*some.values()], own_id), hanging_proxies(view)
+        _try_with_retries(view, some, own_id), hanging_proxies(view)
     )
     return [*route_problems(view, answers), *_proxy_problems(view, hanging)]
+
+
+async def _try_with_retries(view: View, some: list[RouteStatus], own_id: str) -> list[RouteStatus]:
+    clock = asyncio.get_running_loop().time
+    start = clock()
+    answers = {one.name: one for one in await tried(view, some, own_id)}
+    for _ in range(RETRIES):
+        # Silence has lasted by now, but a connection can also break at once.
+        is_early = clock() - start < RESPONSE_S
+        failing = [
+            one
+            for one in answers.values()
+            if not one.works and (one.status or (is_early and one.answer == routes.NO_RESPONSE))
+        ]
+        if failing:
+            await asyncio.sleep(RETRY_S)
+            answers |= {one.name: one for one in await tried(view, failing, own_id)}
+    return [*answers.values()]
+
+
+def traffic_problems(
+    view: View,
+    services: Iterable[Service],
+    traffic: Traffic,
+    known: Iterable[Problem],
+    now: dt.datetime,
+) -> Iterator[Problem]:
+    """Yield the services whose visitors keep getting errors that `known` does not explain."""
+    explained = {one.id for one in known}
+    for service in (one for one in services if one.id not in explained):
+        tasks = view.find(Task, service_id=service.id)
+        starts = [one.updated_at for one in tasks if one.status.state is TaskState.RUNNING]
+        failing = {
+            route.name: found
+            for route in routes_of(service)
+            if starts and route.check != routes.CHECK_OFF
+            if (found := traffic.lasting_errors(route.name, min(starts), now))
+        }
+        if failing:
+            yield Problem(
+                severity="error",
+                kind="service",
+                id=service.id,
+                name=service.spec.name,
+                text=f"answers with errors at {listed(failing)}",
+                since=min(one.at for one in failing.values()),
+                reasons=tuple(
+                    f"{one.errors} of {one.requests} recent requests for {name} got a 5xx status"
+                    for name, one in failing.items()
+                )[:REASONS_MAX],
+                remedy="see its log: "
+                + command("service", "logs", service.spec.name)
+                + OR
+                + "see which requests fail: "
+                + command("service", "logs", routes.PROXY),
+            )
 
 
 def _proxy_problems(view: View, hanging: list[Node]) -> Iterator[Problem]:
@@ -52,12 +113,14 @@ def route_problems(view: View, found: Iterable[RouteStatus]) -> Iterator[Problem
         if service is not None and (cause := _cause(view, service, route)):
             alike.setdefault((service.id, *cause), []).append(route)
     for (id, reason, remedy), own in alike.items():
+        what = "answers with errors" if own[0].status else "does not answer"
+        what = "is in maintenance" if own[0].maintenance else what
         yield Problem(
-            severity="warning" if own[0].answer == routes.NO_RESPONSE else "error",  # or it is slow
+            severity="warning" if own[0].works else "error",
             kind="service",
             id=id,
             name=own[0].service,
-            text=f"does not answer at {listed(route.name for route in own)}",
+            text=f"{what} at {listed(route.name for route in own)}",
             reasons=(reason,),
             remedy=remedy,
         )
@@ -87,11 +150,22 @@ def _cause(view: View, service: Service, route: RouteStatus) -> tuple[str, Words
         )
     if route.answer == routes.NO_RESPONSE:
         return (
-            f"a HEAD request to port {route.port} got no HTTP response in {RESPONSE_S:g} s",
+            route.result,
             "see its log: "
             + command("service", "logs", service.spec.name)
             + OR
             + "if it hangs, add a health check, and replace its tasks: "
             + update(service, "--force"),
+        )
+    if route.maintenance:
+        return f"{route.result} with Retry-After", "end the application's maintenance mode"
+    if route.status and not route.works:
+        return (
+            route.result,
+            "see its log, and those of the services behind it: "
+            + command("service", "logs", service.spec.name)
+            + OR
+            + f"if that is intended, set the label {extension_labels.ROUTE_CHECK} to another path "
+            "or to off",
         )
     return None

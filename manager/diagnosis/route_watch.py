@@ -7,6 +7,8 @@ from common.model.base import ZERO_TIME
 from common.model.service import Service
 from manager.diagnosis.every_problem import request_problems
 from manager.diagnosis.problems import Problem
+from manager.diagnosis.route_problems import traffic_problems
+from manager.routes.traffic import Traffic
 from manager.store.view import View
 
 PAUSE = dt.timedelta(seconds=30)  # each try sends requests to the users' programs
@@ -16,7 +18,8 @@ PAUSE_AFTER_PROBLEM = dt.timedelta(seconds=5)
 class RouteWatch:
     """Tries the routes in the background, at intervals and when their services have changed."""
 
-    def __init__(self, own_id: str) -> None:
+    def __init__(self, own_id: str, traffic: Traffic | None = None) -> None:
+        self._traffic = traffic or Traffic()
         self._own_id = own_id
         self._found: list[Problem] = []
         self._tried: dict[str, int] = {}  # service id -> its version at the last finished try
@@ -37,7 +40,7 @@ class RouteWatch:
             self._task = asyncio.create_task(requests)  # noqa: TID251  # `result` raises its error
             self._trying, self._began = versions, now
         self.has_untried = not versions.keys() <= self._tried.keys()
-        return self._found
+        return [*self._found, *traffic_problems(view, routed, self._traffic, self._found, now)]
 
     def close(self) -> None:
         if self._task is not None:

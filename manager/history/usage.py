@@ -32,10 +32,17 @@ async def usage_in_last_hour(
     return await _ask_all(client, nodes, query, UsageSeries)
 
 
+async def route_counters(
+    client: rpc.Client, nodes: Iterable[Node]
+) -> dict[str, list[RouteTraffic]]:
+    """Return the counters of each proxy that answers, by node id."""
+    return await _ask_all(client, nodes, f"?{OF_ROUTES}=1", list[RouteTraffic])
+
+
 async def route_traffic(client: rpc.Client, nodes: Iterable[Node]) -> list[RouteTraffic]:
     """Return the traffic of each route, over those of `nodes` that answer."""
     routes: dict[str, list[RouteTraffic]] = {}
-    for found in (await _ask_all(client, nodes, f"?{OF_ROUTES}=1", list[RouteTraffic])).values():
+    for found in (await route_counters(client, nodes)).values():
         for one in found:
             routes.setdefault(one.route, []).append(one)
     return [

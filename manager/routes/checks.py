@@ -12,7 +12,7 @@ from common.model.service import Service, ServiceSpec
 from manager.routes import proxy_service
 from manager.routes.listing import ServiceRoute, named_secret, own_secret, routes_of
 from manager.specs import defaults, extensions, route_password, sight
-from manager.specs.node_release import ROUTE_OPTIONS, check_managers, check_release
+from manager.specs.node_release import ROUTE_CHECKS, ROUTE_OPTIONS, check_managers, check_release
 from manager.store.view import View
 
 _OPTIONS = (
@@ -48,6 +48,8 @@ def check_releases(view: View, spec: ServiceSpec, old: Service | None) -> None:
 
     An old node that joins later blocks no update. It refuses the requests of such routes.
     """
+    if (label := extension_labels.ROUTE_CHECK) in spec.labels:
+        check_managers(view, ROUTE_CHECKS, f"routes with the label {label}")
     had = _newer_features(old.spec) if old else []
     for feature in _newer_features(spec):
         check_managers(view, ROUTE_OPTIONS, feature)
@@ -98,7 +100,7 @@ def _check_labels(spec: ServiceSpec) -> None:
             f"on the service {routes.PROXY}"
         )
     if label not in spec.labels:
-        for name in (extension_labels.ROUTE_CERT, *_OPTIONS):
+        for name in (extension_labels.ROUTE_CERT, extension_labels.ROUTE_CHECK, *_OPTIONS):
             if name in spec.labels:
                 raise Invalid(f"service {spec.name} has {name}, but no {label}")
     elif spec.mode.is_job or spec.name == routes.PROXY:

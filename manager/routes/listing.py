@@ -27,6 +27,7 @@ class ServiceRoute:
     strips: bool = False
     password: str = ""  # the value of `shoal.route.password`
     timeout_s: int = 0
+    check: str = ""  # the value of `shoal.route.check`
 
     @property
     def name(self) -> str:
@@ -51,6 +52,7 @@ def routes_of(service: Service) -> list[ServiceRoute]:
             strips=found.strip and bool(one.path),
             password=found.password,
             timeout_s=found.timeout_s,
+            check=found.check,
         )
         for one in found.routes
     ] + [

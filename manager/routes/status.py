@@ -2,8 +2,8 @@
 
 import asyncio
 import contextlib
-import re
 import ssl
+from collections import Counter
 from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
@@ -15,17 +15,15 @@ from common.model.base import Model
 from common.model.node import Node, NodeState
 from common.model.service import Service
 from common.model.task import Task, TaskState
-from common.wire import transports
+from common.wire import http_probe, transports
 from manager.routes import proxy_service
 from manager.routes.listing import ServiceRoute, named_secret
 from manager.routes.probes import probe_all
 from manager.specs import route_password
 from manager.store.view import View
 
-TRY_S = 5.0  # for all requests together; the proxy itself tries a closed port for 3 s
-RESPONSE_S = 4.5  # for one request, once it is sent
-_HEAD_MAX = 1 << 17  # more than the proxy lets through
-_MARK = re.compile(rf"(?im)^{routes.MARK}: *([a-z-]+)".encode())
+PROXY_S = 4.5  # for what a proxy does by itself: a handshake, or its own response
+_SPARE_S = 0.5
 
 
 class RouteStatus(Model, frozen=True, kw_only=True):
@@ -33,7 +31,7 @@ class RouteStatus(Model, frozen=True, kw_only=True):
 
     `answer` is "" unless the route was tried, and a proxy has answered in time. Then it is "https"
     or "http" if a task gave the answer, and otherwise `routes.NO_TASK`, `routes.NO_ROUTE` or
-    `routes.NO_RESPONSE`.
+    `routes.NO_RESPONSE`. `status` is that of the task's answer, or 0.
     """
 
     name: str
@@ -49,6 +47,20 @@ class RouteStatus(Model, frozen=True, kw_only=True):
     strips: bool = False
     password_secret: str = ""
     timeout_seconds: int = 0
+    check: str = ""  # the value of `shoal.route.check`
+    status: int = 0
+    maintenance: bool = False
+
+    @property
+    def works(self) -> bool:
+        """Whether the answer is what its owner wants visitors to get."""
+        if self.check == routes.CHECK_OFF:
+            return self.answer not in ("", routes.NO_TASK, routes.NO_ROUTE)
+        return 0 < self.status < 500 or self.maintenance
+
+    @property
+    def result(self) -> str:
+        return http_probe.describe(routes.check_path(self.path, self.check), self.status)
 
 
 def statuses(view: View, found: Iterable[ServiceRoute]) -> list[RouteStatus]:
@@ -68,9 +80,20 @@ def statuses(view: View, found: Iterable[ServiceRoute]) -> list[RouteStatus]:
             strips=route.strips,
             password_secret=route.password,
             timeout_seconds=route.timeout_s,
+            check=route.check,
         )
         for route in found
     ]
+
+
+def representatives(found: Iterable[RouteStatus]) -> list[RouteStatus]:
+    """Return the first few routes to each port of each service."""
+    seen, chosen = Counter[tuple[str, int]](), []
+    for route in sorted(found, key=lambda route: (route.host, route.path)):
+        seen[route.service_id, route.port] += 1
+        if seen[route.service_id, route.port] <= http_probe.ROUTES_PER_PORT:
+            chosen.append(route)
+    return chosen
 
 
 def proxy_nodes(view: View) -> list[Node]:
@@ -92,7 +115,7 @@ def _serving(view: View, service_id: str) -> list[Node]:
 
 
 async def tried(view: View, found: Sequence[RouteStatus], own_id: str) -> list[RouteStatus]:
-    """Return `found` with the answers to a HEAD request for each route that has tasks.
+    """Return `found` with the answers to a request for each route that has tasks.
 
     The proxy of the node `own_id` is preferred, because a firewall may close the others' ports.
     """
@@ -101,15 +124,16 @@ async def tried(view: View, found: Sequence[RouteStatus], own_id: str) -> list[R
         return list(found)
     address = max(nodes, key=lambda node: node.id == own_id).status.addr
 
-    async def ask(route: RouteStatus) -> str:
+    async def ask(route: RouteStatus) -> RouteStatus:
         login = _login(view, route)
         try:
             return await _ask(address, route, login, secure=True)
         except ssl.SSLError:  # the host has no certificate
             return await _ask(address, route, login, secure=False)
 
-    answers = dict(await probe_all([route for route in found if route.tasks], ask, TRY_S))
-    return [replace(route, answer=answers.get(route, "")) for route in found]
+    served = [route for route in found if route.tasks]
+    answers = dict(await probe_all(served, ask, http_probe.RESPONSE_S + PROXY_S))
+    return [answers.get(route, route) for route in found]
 
 
 async def hanging_proxies(view: View) -> list[Node]:
@@ -117,16 +141,18 @@ async def hanging_proxies(view: View) -> list[Node]:
 
     A failed connection shows nothing, because a firewall may close the port to other nodes.
     """
-    found = await probe_all(proxy_nodes(view), lambda node: _hangs(node.status.addr), TRY_S)
+    found = await probe_all(
+        proxy_nodes(view), lambda node: _hangs(node.status.addr), PROXY_S + _SPARE_S
+    )
     return sorted((node for node, _ in found), key=lambda node: node.id)
 
 
 async def _hangs(address: str) -> bool:
-    async with asyncio.timeout(TRY_S - RESPONSE_S):
+    async with asyncio.timeout(_SPARE_S):
         reader, writer = await asyncio.open_connection(address, routes.PORTS[0])
     try:
         transports.write(writer, f"HEAD {routes.HEALTH_PATH} HTTP/1.0\r\n\r\n".encode())
-        async with asyncio.timeout(RESPONSE_S):
+        async with asyncio.timeout(PROXY_S):
             await reader.read(1)
     except TimeoutError:
         return True
@@ -144,11 +170,25 @@ def _login(view: View, route: RouteStatus) -> str:
     return ""
 
 
-async def _ask(address: str, route: RouteStatus, login: str = "", *, secure: bool) -> str:
+async def _ask(address: str, route: RouteStatus, login: str = "", *, secure: bool) -> RouteStatus:
+    scheme, host = "https" if secure else "http", http_probe.host_for(route.host)
+
+    async def connect() -> http_probe.Connection:
+        async with asyncio.timeout(PROXY_S):
+            return await _connect(address, host, secure=secure)
+
+    got = await http_probe.get(connect, f"{scheme}://{host}", route.path, route.check, login)
+    if got.mark or not got.status:  # the proxy itself works: it has answered the TLS handshake
+        return replace(route, answer=got.mark or routes.NO_RESPONSE, status=0, maintenance=False)
+    return replace(route, answer=scheme, status=got.status, maintenance=got.is_maintenance)
+
+
+async def _connect(address: str, host: str, *, secure: bool) -> http_probe.Connection:
     http, https = routes.PORTS
-    port, host = https if secure else http, route.host.replace("*", "shoal-probe")
-    reader, writer = await asyncio.open_connection(address, port, limit=_HEAD_MAX)
-    try:
+    port = https if secure else http
+    reader, writer = await asyncio.open_connection(address, port, limit=http_probe.HEAD_MAX)
+    with contextlib.ExitStack() as on_error:
+        on_error.callback(lambda: transports.abort(writer.transport))
         if secure:
             # A step of its own: if uvloop is cancelled while it connects with TLS, it goes on with
             # the handshake, and logs its failure as an error.
@@ -156,14 +196,5 @@ async def _ask(address: str, route: RouteStatus, login: str = "", *, secure: boo
             shown = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
             if server_certificate.STAND_IN.encode() in shown:
                 raise ssl.SSLError("the host has no certificate yet")
-        request = f"HEAD {route.path or '/'} HTTP/1.1\r\nHost: {host}\r\n{login}"
-        request += f"User-Agent: {routes.PROBE_AGENT}\r\nConnection: close\r\n\r\n"
-        transports.write(writer, request.encode())
-        try:
-            async with asyncio.timeout(RESPONSE_S):
-                mark = _MARK.search(await reader.readuntil(b"\r\n\r\n"))
-        except TimeoutError:  # the proxy itself works: it has answered the TLS handshake
-            return routes.NO_RESPONSE
-    finally:
-        transports.abort(writer.transport)
-    return mark[1].decode() if mark else "https" if secure else "http"
+        on_error.pop_all()
+    return reader, writer

@@ -136,6 +136,7 @@ class ServiceExtensions:
     - `strip`: whether tasks get requests without the path of their route
     - `password`: the secret with the user and password that `routes` ask for
     - `timeout_s`: how long a task may be silent during a request; 0 means the default
+    - `check`: the path whose status shows whether the routes work, or "off"
     - `trusted`: the addresses whose X-Forwarded-For the proxy believes
     """
 
@@ -171,6 +172,7 @@ class ServiceExtensions:
     strip: bool = False
     password: str = ""
     timeout_s: int = 0
+    check: str = ""
     trusted: tuple[str, ...] = ()
 
 
@@ -588,6 +590,7 @@ _READERS: dict[str, tuple[str, Callable[[str, str], Any]]] = {
     extension_labels.ROUTE_STRIP: ("strip", switch),
     extension_labels.ROUTE_PASSWORD: ("password", text),
     extension_labels.ROUTE_TIMEOUT: ("timeout_s", route_timeout),
+    extension_labels.ROUTE_CHECK: ("check", route_label.check),
     extension_labels.ROUTE_TRUSTED: ("trusted", ranges),
     extension_labels.OPEN_TO: ("open_to", text),
 }

@@ -22,6 +22,7 @@ from common.model import routes
 from common.model.certificates import ACCOUNT_ID, PROBE_PATH, AcmeAccount, Certificate
 from common.model.secret import Secret, SecretSpec
 from common.model.service import Service
+from common.wire import http_probe
 from lab.routes import ask, certificate
 from manager.routes import proxy_service, status
 from manager.routes.listing import routes_of
@@ -175,7 +176,7 @@ def test_the_leader_tries_each_kind_of_route(
             tasks=1, proxies=1, answer="",
         )  # fmt: skip
         header = f"Authorization: {login(text)['Authorization']}\r\n"
-        return asyncio.run(status._ask("127.0.0.1", shown, header, secure=secure))
+        return asyncio.run(status._ask("127.0.0.1", shown, header, secure=secure)).answer
 
     wide = routed("wide", {"": f"*.a.test:{port}"})
     dead = routed("dead", {"": f"b.test:{free_port()}", "password": "login"})
@@ -191,7 +192,8 @@ def test_the_leader_tries_each_kind_of_route(
         proxy.put(hung, limited)
         assert not asyncio.run(status._hangs("127.0.0.1"))
         assert answer(limited) == routes.NO_RESPONSE
-        monkeypatch.setattr(status, "RESPONSE_S", 0.2)
+        monkeypatch.setattr(http_probe, "RESPONSE_S", 0.2)
+        monkeypatch.setattr(status, "PROXY_S", 1.0)
         assert answer(hung) == routes.NO_RESPONSE
         monkeypatch.setattr(routes, "PORTS", (at, at))
         assert asyncio.run(status._hangs("127.0.0.1"))

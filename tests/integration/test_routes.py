@@ -87,7 +87,7 @@ def lab(cluster: Cluster) -> Cluster:
     cluster.machines[0].api.post("/secrets/create", data(FIRST))
     done = deploy(cluster, "chat", room=service("chat.safe.test:8000", cert="tls"))
     assert done.returncode == 0, done.stderr
-    assert "https://chat.safe.test answers; certificate valid until" in done.stdout
+    assert "https://chat.safe.test answers (status 200); certificate valid until" in done.stdout
     done = deploy(cluster, "shop", **shop(1))
     assert done.returncode == 0, done.stderr
     for name in ("shop.test", "shop.test/api"):

@@ -44,6 +44,7 @@ from common.model.task import (
     Task,
     TaskState,
 )
+from common.verdict import State, Verdict
 from common.version import VERSION
 from manager.access.judge import check_exec
 from manager.allocator.allocator import Allocator
@@ -70,8 +71,8 @@ class Agents(FakeAgents):
 
 
 class NoRoutes:
-    def error(self, id, stack):
-        return ""
+    def verdict(self, key, service_ids):
+        return Verdict(State.READY)
 
     def forget(self, id):
         pass

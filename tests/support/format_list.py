@@ -93,6 +93,7 @@ LABELS = {
     "shoal.route.redirect": "www.example.com",
     "shoal.route.strip": "on",
     "shoal.route.password": "login",
+    "shoal.route.check": "/health",
     "shoal.route.timeout": "30m",
     "shoal.route.trusted": "10.0.0.0/8",
 }

@@ -9,7 +9,7 @@ import click
 from cli.daemon.client import Client
 from cli.daemon.errors import CliError
 from cli.output import format as fmt
-from common.model.routes import NO_RESPONSE, NO_ROUTE, NO_TASK, PROXY
+from common.model.routes import CHECK_OFF, NO_RESPONSE, NO_ROUTE, NO_TASK, PROXY, check_path
 
 WAIT_S = 60.0  # without a health check, a task runs before its program listens
 SILENCE_S = 10.0  # no answer at all is no error: the leader may not be able to reach a proxy
@@ -96,6 +96,7 @@ def options(route: Shown) -> str:
         "Redirect": "redirect to {}",
         "Strips": "strip",
         "PasswordSecret": "password in {}",
+        "Check": "check {}",
         "TimeoutSeconds": "timeout {}s",
     }
     return ", ".join(form.format(route[key]) for key, form in forms.items() if route.get(key))
@@ -111,6 +112,14 @@ def show_routes(routes: list[Shown], certificates: Mapping[str, str]) -> None:
             text = f"{scheme}://{route['Name']} redirects to {route['Redirect']}"
         elif route.get("PasswordSecret"):
             text += " with its password"
+        if (status := route.get("Status")) and not route.get("Redirect"):
+            check = route["Check"]
+            where = "" if check in ("", CHECK_OFF) else f" at {check_path(route['Path'], check)}"
+            if route["Maintenance"]:
+                text = f"WARNING: {scheme}://{route['Name']} is in maintenance"
+            elif status >= 500 and check != CHECK_OFF:
+                text = f"WARNING: {scheme}://{route['Name']} fails"
+            text += f" (status {status}{where})"
         if route["Answer"] not in _SCHEMES:
             state = "gave no answer in time" if route["Tasks"] else "has no tasks"
             text = f"{route['Name']} {state}"

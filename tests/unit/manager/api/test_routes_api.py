@@ -1,6 +1,5 @@
 """Deploys routes, good and bad ones. A refusal must leave the store as it was."""
 
-import asyncio
 import re
 
 import pytest
@@ -21,7 +20,6 @@ from common.model.stack import StackSpec
 from common.model.task import ContainerSpec, PortConfig, ResourceRequirements, Resources
 from lab.routes import certificate
 from manager.certificates.hosts import routed_hosts
-from manager.deployments import route_checks
 from manager.diagnosis.route_problems import route_problems
 from manager.dispatcher.assignments.route_table import RouteTable
 from manager.routes.listing import all_routes
@@ -252,7 +250,7 @@ async def test_the_proxy_comes_with_the_first_route_and_may_go_after_the_last(wo
     assert (problem.name, problem.reasons) == ("web", ("no proxy runs on any node",))
     hung = replace(*statuses(view, all_routes(view)), proxies=1, answer="no-response")
     [problem] = route_problems(view, [hung])
-    assert (problem.severity, "no HTTP response" in problem.reasons[0]) == ("warning", True)
+    assert (problem.severity, "no HTTP response" in problem.reasons[0]) == ("error", True)
     web = await services.update("web", web.version.index, replace(web.spec, labels={}))
     assert web.spec.task_template.networks == ()
     with pytest.raises(Conflict, match=f"shoal service rm {PROXY}"):
@@ -296,44 +294,6 @@ async def test_a_route_that_the_proxy_lacks_is_an_error(world: World) -> None:
     unknown = replace(*statuses(view, all_routes(view)), proxies=1, answer="no-route")
     [problem] = route_problems(view, [unknown])
     assert (problem.severity, problem.text) == ("error", "does not answer at a.test")
-
-
-async def test_a_route_that_the_proxy_lacks_fails_a_deployment(world: World, monkeypatch) -> None:
-    await world.api.services.create(routed("web", "a.test:80"))
-    view = world.store.view()
-    route = replace(*statuses(view, all_routes(view)), proxies=1, tasks=1)
-
-    async def tried(*_):
-        return [replace(route, answer="no-route")]
-
-    monkeypatch.setattr(route_checks, "statuses", lambda *_: [route])
-    monkeypatch.setattr(route_checks, "tried", tried)
-    checks = route_checks.RouteChecks(world.store, "")
-    assert checks.error("id", "") is None
-    with pytest.raises(TimeoutError):
-        await asyncio.wait_for(checks.run(), route_checks.WAIT_S + 1)
-    assert "the proxy has not loaded it" in checks.error("id", "")
-
-
-@pytest.mark.parametrize(("second", "fails"), [("no-route", True), ("no-task", False)])
-async def test_a_deployment_tries_each_name_of_a_port(
-    world: World, monkeypatch, second: str, fails: bool
-) -> None:
-    await world.api.services.create(routed("web", "a.test:80,b.test:80"))
-
-    def running(view, found):
-        return [replace(one, proxies=1, tasks=1) for one in statuses(view, found)]
-
-    async def tried(view, found, own_id):
-        return [replace(one, answer=second if one.host == "b.test" else "http") for one in found]
-
-    monkeypatch.setattr(route_checks, "statuses", running)
-    monkeypatch.setattr(route_checks, "tried", tried)
-    checks = route_checks.RouteChecks(world.store, "")
-    assert checks.error("id", "") is None
-    with pytest.raises(TimeoutError):
-        await asyncio.wait_for(checks.run(), route_checks.WAIT_S + 1)
-    assert checks.error("id", "").startswith("route b.test does not answer") == fails
 
 
 @pytest.mark.parametrize("option", ["password", "cert"])

@@ -1,0 +1,120 @@
+"""Requests a page as a visitor would, to learn its status.
+
+The method is GET: some programs refuse HEAD, and WordPress answers it before it loads a template.
+"""
+
+import asyncio
+import contextlib
+import re
+from collections.abc import Awaitable, Callable
+from typing import NamedTuple
+from urllib.parse import urljoin
+
+from common.model import routes
+from common.wire import transports
+
+RESPONSE_S = 15.0  # a page that takes longer counts as down
+ROUTES_PER_PORT = 4  # so many are judged; a program with one thread could not answer 100 in time
+HEAD_MAX = 1 << 17  # more than the proxy lets through
+_REDIRECTS_MAX = 3
+_BODY_S, _BODY_MAX = 0.2, 1 << 20
+_STATUS = re.compile(r"HTTP/1\.[01] ([1-9][0-9][0-9])\s")
+
+Connection = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+
+
+class Response(NamedTuple):
+    status: int = 0  # 0: no valid response in time
+    mark: str = ""  # see `routes.MARK`
+    is_maintenance: bool = False  # 503 with Retry-After
+    location: str = ""
+    length: int = _BODY_MAX
+
+    @property
+    def is_good(self) -> bool:
+        return 0 < self.status < 500
+
+
+def parse(head: bytes) -> Response:
+    text = head.decode("latin-1")
+
+    def header(name: str, value: str) -> str:
+        found = re.search(rf"(?aim)^{name}:[ \t]*({value})[ \t]*\r?$", text)
+        return found[1] if found else ""
+
+    if not (line := _STATUS.match(text)):
+        return Response()
+    status = int(line[1])
+    return Response(
+        status=status,
+        mark=header(routes.MARK, "[a-z-]{1,20}"),
+        is_maintenance=status == 503 and bool(header("Retry-After", "[!-~][ -~]{0,40}")),
+        location=header("Location", "[!-~]+") if status // 100 == 3 else "",
+        length=min(int(header("Content-Length", "[0-9]{1,9}") or _BODY_MAX), _BODY_MAX),
+    )
+
+
+def describe(path: str, status: int) -> str:
+    got = f"status {status}" if status else f"no HTTP response within {RESPONSE_S:g} s"
+    return f"GET {path} got {got}"
+
+
+def host_for(route_host: str) -> str:
+    return route_host.replace("*", "shoal-probe")
+
+
+async def get(
+    connect: Callable[[], Awaitable[Connection]],
+    origin: str,
+    prefix: str,
+    check: str,
+    headers: str = "",
+    *,
+    strips: bool = False,
+) -> Response:
+    """Request a route's page, and follow redirects within the route. Raises errors of `connect`.
+
+    `origin` is SCHEME://HOST, `prefix` the route's path, and `check` the label shoal.route.check.
+    """
+    path = routes.check_path(prefix, check)
+    headers += f"User-Agent: {routes.PROBE_AGENT}\r\nAccept: */*\r\nConnection: close\r\n"
+    deadline = asyncio.get_running_loop().time() + RESPONSE_S
+    for _ in range(_REDIRECTS_MAX + 1):
+        sent = "/" + path.removeprefix(prefix).removeprefix("/") if strips else path
+        request = f"GET {sent} HTTP/1.1\r\nHost: {origin.partition('//')[2]}\r\n{headers}\r\n"
+        response = await _exchange(await connect(), request, deadline)
+        try:
+            target = urljoin(origin + path, response.location).partition("#")[0]
+        except ValueError:
+            break
+        if target == origin + path or not target.startswith(f"{origin}{prefix}/"):
+            break
+        path = target.removeprefix(origin)
+    return response
+
+
+async def _exchange(connection: Connection, request: str, deadline: float) -> Response:
+    (reader, writer), response = connection, Response()
+    try:
+        with contextlib.suppress(OSError, EOFError, ValueError):
+            transports.write(writer, request.encode())
+            async with asyncio.timeout_at(deadline):
+                response = await _read_final_head(reader)
+            async with asyncio.timeout(_BODY_S):  # or the program would log a broken pipe
+                await reader.readexactly(response.length)
+    finally:
+        transports.abort(writer.transport)
+    return response
+
+
+async def _read_final_head(reader: asyncio.StreamReader) -> Response:
+    """Skip interim responses, such as 103 Early Hints."""
+    head, size = bytearray(), 0
+    while size < HEAD_MAX and (line := await reader.readline()):
+        head += line
+        size += len(line)
+        if not line.strip():
+            if (response := parse(bytes(head))).status // 100 != 1:
+                return response
+            head.clear()
+    return Response()
