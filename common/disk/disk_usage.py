@@ -17,6 +17,7 @@ class Usage(NamedTuple):
 
     size: int  # in bytes
     changed_at: float  # newest modification time of a file, since 1970; 0: there is no file
+    allocated: int = 0  # bytes of the blocks that the files take
 
 
 def disk_usage(directory: Path, *, holes: bool = True) -> int:
@@ -30,14 +31,15 @@ def disk_usage(directory: Path, *, holes: bool = True) -> int:
 
 def measure(directory: Path, *, holes: bool = True) -> Usage:
     """Return the size of `disk_usage`, and from the same walk the time of the last change."""
-    total, changed_at, seen = 0, 0.0, set[tuple[int, int]]()
+    total, allocated, changed_at, seen = 0, 0, 0.0, set[tuple[int, int]]()
     with contextlib.suppress(FileNotFoundError, NotADirectoryError):
         for info in _files(directory):
             changed_at = max(changed_at, info.st_mtime)
             if stat.S_ISREG(info.st_mode) and (info.st_dev, info.st_ino) not in seen:
                 seen.add((info.st_dev, info.st_ino))
                 total += info.st_size if holes else min(info.st_size, info.st_blocks * 512)
-    return Usage(total, changed_at)
+                allocated += info.st_blocks * 512
+    return Usage(total, changed_at, allocated)
 
 
 def _files(top: Path) -> Iterator[os.stat_result]:

@@ -3,7 +3,7 @@
 A `BackupTask` travels in a `VolumeRequest` with the action BACKUPS. The node sends a `VolumeReply`
 each second, and the last one has the `BackupResult`. It stops when its session ends.
 
-The leader has one task at a time write to the repository. LIST and RESTORE run at any time.
+The leader has one task at a time write to the repository. Those that only read run at any time.
 """
 
 import datetime as dt
@@ -17,6 +17,7 @@ CREATE = "create"  # like OPEN, but first create the repository if there is none
 LIST = "list"  # return all complete snapshots that Shoal has made
 SAVE = "save"  # back up `volumes` as they are at one moment
 SAVE_CLUSTER = "save-cluster"  # back up the state and the shared images of this manager
+MEASURE = "measure"  # say how much room a restore of `volumes` needs
 RESTORE = "restore"  # create each of `volumes` from its snapshot; after a failure, none is left
 CHECK = "check"  # restore `volumes` into scratch space, and try the containers of `task_ids` on it
 CHECK_CLUSTER = "check-cluster"  # read the state and the images in the snapshot of `volumes[0]`
@@ -33,6 +34,7 @@ class TaskVolume(msgspec.Struct, frozen=True, kw_only=True):
     key: str = ""  # SAVE: for the snapshot
     may_be_empty: bool = False  # SAVE: if not, a volume without data is refused
     snapshot: Snapshot | None = None  # RESTORE and checks; it may be of another volume
+    path: str = ""  # RESTORE and MEASURE: only this file or directory, for REPLACE_PATH
 
 
 class BackupTask(msgspec.Struct, frozen=True, kw_only=True):
@@ -52,6 +54,7 @@ class BackupResult(msgspec.Struct, frozen=True, kw_only=True):
     # SAVE: volume -> why it has no new snapshot. Its companions in the task are saved all the same.
     refused: dict[str, str] = {}
     sent_bytes: int = 0  # what the repository has grown by
+    needed_bytes: int = 0
     paused_s: float = 0.0
     repository_id: str = ""  # OPEN and CREATE: the id in restic's config
     notes: tuple[str, ...] = ()  # for the user: what a check has shown, or a warning of OPEN

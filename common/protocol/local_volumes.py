@@ -30,6 +30,8 @@ FETCH = "fetch"  # copy the volume from node `peer` at `address`, and check the 
 PLACE = "place"  # turn the checked copy into the volume `name`
 SET_ASIDE = "set-aside"  # rename the volume `name` to `new_name`
 SWAP = "swap"  # rename the volume `name` to `old_name`, and the volume `new_name` to `name`
+# Move `paths[0]` from the volume `new_name` into `name`; what it replaces goes into `old_name`
+REPLACE_PATH = "replace-path"
 DISCARD = "discard"  # remove the unfinished copy, and stop offering the volume to other nodes
 REMOVE = "remove"  # remove the volume `name`, and the containers of ended tasks that have it
 MARK = "mark"  # write `marks` next to the files of their volumes; missing volumes are skipped
@@ -99,6 +101,7 @@ class VolumeRequest(msgspec.Struct, frozen=True, kw_only=True, tag="volume"):
     backup: BackupTask | None = None
     image: ImagePull | None = None
     paths: tuple[str, ...] = ()
+    is_patient: bool = False  # LIST: measure the volumes, however long that takes
 
 
 class LocalVolume(msgspec.Struct, frozen=True, kw_only=True):
@@ -106,6 +109,7 @@ class LocalVolume(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     size: int = -1  # size of the volume's files in bytes; -1: unknown
+    allocated: int = 0  # bytes of their blocks, which is more for small files; 0: unknown
     changed_at: float = 0.0  # newest modification time of its files, since 1970; 0: unknown
     obstacle: str = ""  # why the files cannot be copied to another node; "": they can be copied
     # Names of containers that use the volume, without those of tasks
@@ -122,6 +126,7 @@ class VolumeReply(msgspec.Struct, frozen=True, kw_only=True, tag="volume-is"):
     error: str = ""
     volumes: tuple[LocalVolume, ...] = ()
     free_bytes: int = 0  # free bytes on the disk with the node's volumes
+    reserved_bytes: int = 0  # of these, what a restore leaves free
     copied_bytes: int = 0
     backup: BackupResult | None = None
     paths: dict[str, PathKind] = {}

@@ -36,6 +36,7 @@ class NodeDisks:
         address: str = "",
         new_name: str = "",
         old_name: str = "",
+        paths: tuple[str, ...] = (),
     ) -> VolumeReply:
         request = VolumeRequest(
             request_id="",
@@ -46,6 +47,7 @@ class NodeDisks:
             address=address,
             new_name=new_name,
             old_name=old_name,
+            paths=paths,
         )
         return await self._requests.ask(node_id, request, progress)
 
@@ -58,6 +60,17 @@ class NodeDisks:
         """Return the node's description of `volume`, or None if it has no such volume."""
         reply = await self.ask(node_id, LIST, volume)
         return reply.volumes[0] if reply.volumes else None
+
+    async def measure(self, node_id: str, volume: str) -> int:
+        """Return the bytes that a copy of `volume` needs, even if counting them takes long."""
+        request = VolumeRequest(request_id="", action=LIST, name=volume, is_patient=True)
+        reply = await self._requests.ask(node_id, request, lambda _: None)
+        return sum(max(one.size, one.allocated) for one in reply.volumes)
+
+    async def room(self, node_id: str) -> int:
+        """Return the bytes that a restore may write on a node."""
+        reply = await self.ask(node_id, LIST, "/")  # no volume has this name, so none is measured
+        return max(reply.free_bytes - reply.reserved_bytes, 0)
 
     async def free_name(self, node: Node, wanted: str) -> str:
         """Return a name that no volume of `node` has: `wanted`, shortened or numbered if needed."""

@@ -135,7 +135,7 @@ class VolumeMoves:
             move_checks.check_volume(each, volume, old)
             users = move_plan.services_of(view, each.name, old)
             move_plan.check_services(view, users, each.name, old)
-        await self._check_room(volumes, new)
+        await self._check_room(volumes, old, new)
         moved = [
             MovedVolume(
                 name=each.name,
@@ -201,8 +201,8 @@ class VolumeMoves:
         ]
         raise move_checks.search_error(view, volume, [node for node, _ in found], failed)
 
-    async def _check_room(self, volumes: list[LocalVolume], new: Node) -> None:
-        free = 0
+    async def _check_room(self, volumes: list[LocalVolume], old: Node, new: Node) -> None:
+        free = size = 0
         for volume in volumes:
             reply = await self.disks.ask(new.id, LIST, volume.name)
             if reply.volumes:
@@ -211,7 +211,10 @@ class VolumeMoves:
                     f"remove it: shoal volume rm --node {name_of(new)} {volume.name}"
                 )
             free = reply.free_bytes
-        if (size := sum(volume.size for volume in volumes)) * ROOM > free:
+            if volume.size < 0:
+                size += await self.disks.measure(old.id, volume.name)
+            size += max(volume.size, volume.allocated)
+        if size * ROOM > free:
             names = " with ".join(volume.name for volume in volumes)
             raise Conflict(
                 f"volume {names} has {size / MB:.0f} MB, and {name_of(new)} has only "

@@ -8,6 +8,7 @@ from typing import Protocol
 from common.errors import Invalid
 from common.model.backups import CLUSTER, Snapshot
 from common.protocol.backups import BackupResult, BackupTask
+from worker.backups.extraction import extract
 from worker.backups.restic import Restic
 from worker.backups.scratch import scratch_directory
 
@@ -47,5 +48,5 @@ async def check_cluster(restic: Restic, task: BackupTask, files: Files) -> Backu
 async def restored_cluster(restic: Restic, snapshot: Snapshot) -> AsyncIterator[Path]:
     """Yield a scratch directory with the files of `snapshot`."""
     async with scratch_directory(restic.host.engine, "cluster-") as directory:
-        await restic.restore(snapshot, directory / "cluster")
+        await extract(restic, snapshot, directory / "cluster")
         yield directory / "cluster"

@@ -1,26 +1,23 @@
 """The commands of restic that Shoal uses."""
 
 import contextlib
-import os
 import re
-import tempfile
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from pathlib import Path
 
 import msgspec
 
-from common.asyncio_tasks import read_in_thread, run_in_own_thread, run_in_thread_shielded
-from common.disk.consumers import size_text
-from common.disk.disk_room import read_room
+from common.asyncio_tasks import run_in_own_thread
 from common.disk.disk_usage import disk_usage
-from common.disk.remove_tree import remove_tree
-from common.errors import Conflict, NotFound, ShoalError
-from common.model.backups import Repository, Snapshot, version_of
+from common.errors import NotFound, ShoalError
+from common.model.backups import Repository, Snapshot
+from common.model.mounts import Mount
 from worker.backups import failures
 from worker.backups.failures import ResticFailed
 from worker.backups.restic_container import SHORT_QUIET_S, Command, ResticHost, bind
 from worker.backups.snapshot_tags import UNFINISHED, Listed, options_for, path_of, snapshot_of
+from worker.backups.sparse_files import HOLES_MIN, Layout, measure_layout, parse_layout
 
 
 class _Message(msgspec.Struct, frozen=True):
@@ -54,6 +51,7 @@ class Restic:
         self.notes: list[str] = []  # for the user
         self._progress = progress
         self._copied = 0  # by the commands that have ended
+        self._tags: dict[str, tuple[str, ...]] = {}  # by the id of the snapshot
         self._run = partial(host.run, repository)
 
     async def open(self, *, create: bool = False) -> str:
@@ -111,6 +109,8 @@ class Restic:
 
         arguments = ["backup", "--json", "--cleanup-cache", path]
         arguments += options_for(msgspec.structs.replace(snapshot, size=size))
+        if size >= HOLES_MIN:
+            arguments += (await run_in_own_thread(partial(measure_layout, directory))).options()
         arguments += ["--tag", UNFINISHED] if unfinished else []
         arguments += ["--ignore-ctime"] if by_mtime else []
         try:
@@ -160,51 +160,19 @@ class Restic:
         # The command makes a cache of its own. In /tmp, that goes with the container.
         await self._run(Command(["check", "--cache-dir", "/tmp"], on_line=lambda _: None))
 
-    async def restore(self, snapshot: Snapshot, target: Path) -> None:
-        """Create the directory `target` with the files, the owner and the mode in `snapshot`.
+    async def layout(self, snapshot: Snapshot) -> Layout:
+        if snapshot.size >= HOLES_MIN and snapshot.id not in self._tags:
+            self._tags = {listed.id: listed.tags or () for listed, _ in await self._list()}
+        return parse_layout(self._tags.get(snapshot.id, ()), snapshot.size)
 
-        If the daemon dies, files stay beside `target`. Nothing is synced to the disk.
-        """
-        await check_room(target.parent, [snapshot])
-        made = await run_in_thread_shielded(tempfile.mkdtemp, "", ".restore-", target.parent)
-        work = Path(made)
+    async def write(self, arguments: Sequence[str], mount: Mount, size: int) -> None:
+        """Run a command that writes up to `size` bytes into `mount`."""
 
         def written(count: int) -> None:
-            self._progress(self._copied + min(count, snapshot.size))
+            self._progress(self._copied + min(count, size))
 
-        try:
-            arguments = ["restore", "--target", "/restore", "--", snapshot.id]
-            mount = bind(work, "/restore", writable=True)
-            command = Command(arguments, False, mount, on_line=lambda _: None, on_written=written)
-            await self._run(command)
-            await run_in_thread_shielded(_take_out, work, snapshot, target)
-        finally:
-            await run_in_thread_shielded(remove_tree, work)
-        self._copied += snapshot.size
+        await self._run(
+            Command(arguments, False, mount, on_line=lambda _: None, on_written=written)
+        )
+        self._copied += size
         self._progress(self._copied)
-
-
-async def check_room(directory: Path, snapshots: Sequence[Snapshot]) -> None:
-    """Raise Conflict if the files of `snapshots` would fill the disk of `directory`."""
-    room = await read_in_thread(read_room, directory)
-    needed, free = sum(one.size for one in snapshots), max(room.free - room.reserve, 0)
-    if needed > free:
-        names = ", ".join(one.name for one in snapshots)
-        raise Conflict(
-            f"the backup of {names} needs {size_text(needed)}, but the disk of this node has room "
-            f"for {size_text(free)}: make room there"
-        )
-
-
-def _take_out(work: Path, snapshot: Snapshot, target: Path) -> None:
-    """Move the restored files to `target` if they are complete."""
-    found = Path(f"{os.path.realpath(work)}{path_of(snapshot.name)}")
-    # Each node can write snapshots, so a link in one must not lead to this machine's files.
-    is_there = os.path.realpath(found) == str(found) and found.is_dir()
-    size = disk_usage(found) if is_there else 0
-    if not is_there or size != snapshot.size:
-        raise Conflict(
-            f"version {version_of(snapshot.made_at)} of {snapshot.name} is incomplete: it has "
-            f"{size} bytes instead of {snapshot.size}; use another version"
-        )
-    found.rename(target)

@@ -64,6 +64,7 @@ class Command(NamedTuple):
     quiet_s: float = QUIET_S
     on_line: Callable[[bytes], None] | None = None  # gets the lines of stdout instead of `Output`
     on_written: Callable[[int], None] | None = None  # gets the number of bytes written so far
+    pipe: str = ""  # a shell command that reads the output, and gives the exit code
 
 
 class Output(NamedTuple):
@@ -158,6 +159,8 @@ class ResticHost:
             mounts.append(command.mount)
         kept = _TO_RESTORE if command.mount and not command.mount.read_only else _TO_READ
         script = _SKIP_IDS + _SCRIPT if command.arguments[0] == "unlock" else _SCRIPT
+        if command.pipe:
+            script = script.replace(" & wait", f" | {command.pipe} & wait")
         options = access.options if command.writes else (*access.options, "--no-lock")
         return ContainerCreate(
             image=IMAGE,

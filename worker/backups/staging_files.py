@@ -85,18 +85,18 @@ def copy_content(source: int, target: int, size: int, step: Step) -> None:
     old_size = min(os.fstat(target).st_size, size)
     os.ftruncate(target, size)
     hole = 0
-    for begin, end in _written(source, 0, size):
-        for stale in _written(target, hole, min(begin, old_size)):
+    for begin, end in data_ranges(source, 0, size):
+        for stale in data_ranges(target, hole, min(begin, old_size)):
             _update(source, target, *stale, step)
         middle = min(max(begin, old_size), end)
         _update(source, target, begin, middle, step)
         _copy(source, target, middle, end, step)
         hole = end
-    for stale in _written(target, hole, old_size):
+    for stale in data_ranges(target, hole, old_size):
         _update(source, target, *stale, step)
 
 
-def _written(descriptor: int, begin: int, end: int) -> Iterator[tuple[int, int]]:
+def data_ranges(descriptor: int, begin: int, end: int) -> Iterator[tuple[int, int]]:
     """Yield the beginning and the end of each part between `begin` and `end` that is no hole."""
     while begin < end:
         try:

@@ -12,7 +12,7 @@ from worker.backups.restic import Restic
 from worker.backups.restic_container import ResticHost
 from worker.backups.staging_copy import LastBackup
 from worker.backups.volume_checks import check_volumes
-from worker.backups.volume_restores import restore_volumes
+from worker.backups.volume_restores import measure_restore, restore_volumes
 from worker.backups.volume_saves import save_volumes
 
 
@@ -39,6 +39,8 @@ class BackupTasks:
                 return await save_cluster(restic, task, self._cluster)
             case backups.CHECK_CLUSTER if self._cluster is not None:
                 return await check_cluster(restic, task, self._cluster)
+            case backups.MEASURE:
+                return BackupResult(needed_bytes=await measure_restore(restic, task.volumes))
             case backups.RESTORE:
                 await restore_volumes(restic, task.volumes)
             case backups.CHECK:

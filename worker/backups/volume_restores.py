@@ -6,14 +6,15 @@ import secrets
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 
-from common.asyncio_tasks import run_in_thread_shielded
+from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.disk import files, stored
 from common.errors import Conflict, Invalid, ShoalError
 from common.model.extension_labels import STACK
 from common.protocol.backups import TaskVolume
-from worker.backups.restic import Restic, check_room
+from worker.backups.extraction import check_room, extract, room_for
+from worker.backups.restic import Restic
 from worker.backups.scratch import scratch_directory
-from worker.volumes import incoming
+from worker.volumes import incoming, path_replacement
 from worker.volumes.api_view import LOCAL, Volume
 from worker.volumes.directories import DATA, MOVED_BY, RECORD, incoming_directory
 from worker.volumes.uninterrupted import uninterrupted
@@ -30,11 +31,22 @@ async def restored(restic: Restic, wanted: Sequence[TaskVolume]) -> AsyncIterato
     for name in snapshots:
         check_new(name, LOCAL, {})
     async with scratch_directory(restic.host.engine, "restore-") as scratch:
-        await check_room(scratch, list(snapshots.values()))
+        paths = {one.name: one.path for one in wanted}
+        await check_room(restic, scratch, [s for name, s in snapshots.items() if not paths[name]])
         for name, snapshot in snapshots.items():
             await run_in_thread_shielded((scratch / name).mkdir, 0o700)
-            await restic.restore(snapshot, scratch / name / DATA)
+            await extract(restic, snapshot, scratch / name / DATA, paths[name])
         yield scratch
+
+
+async def measure_restore(restic: Restic, wanted: Sequence[TaskVolume]) -> int:
+    """Return the bytes that a restore needs. Raises ShoalError if a path cannot be restored."""
+    volumes = restic.host.engine.volumes
+    for one in (one for one in wanted if one.path):
+        if not volumes.has(one.name):
+            raise Conflict(f"volume {one.name} is not on this node; restore all of it")
+        await read_in_thread(path_replacement.check_parents, volumes.path(one.name), one.path)
+    return sum([await room_for(restic, one.snapshot, one.path) for one in wanted if one.snapshot])
 
 
 async def restore_volumes(restic: Restic, wanted: Sequence[TaskVolume]) -> None:
@@ -59,6 +71,8 @@ async def restore_volumes(restic: Restic, wanted: Sequence[TaskVolume]) -> None:
 def _offer(scratch: Path, volume: TaskVolume, root: Path, id: str) -> None:
     """Make the restored files look like the complete copy that a `volume move` has brought."""
     directory = scratch / volume.name
+    if volume.path:
+        path_replacement.prepare(directory, volume.path)
     labels = {STACK: volume.stack} if volume.stack else {}
     record = Volume(name=volume.name, created_at=dt.datetime.now(dt.UTC), labels=labels)
     files.replace(directory / MOVED_BY, id.encode())

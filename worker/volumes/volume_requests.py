@@ -8,6 +8,7 @@ import os
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import partial
+from typing import TypeVar
 
 import aiohttp
 
@@ -17,6 +18,7 @@ from common.asyncio_tasks import (
     run_in_own_thread,
     run_in_thread_shielded,
 )
+from common.disk.disk_room import read_room
 from common.disk.disk_usage import Usage, measure
 from common.errors import Conflict, NotFound, NotSupported, ShoalError, describe
 from common.model.extension_labels import STACK
@@ -35,6 +37,7 @@ from common.protocol.local_volumes import (
     PROGRESS_S,
     PULL,
     REMOVE,
+    REPLACE_PATH,
     SET_ASIDE,
     SWAP,
     ImagePull,
@@ -47,7 +50,7 @@ from common.protocol.local_volumes import (
     is_reportable,
 )
 from common.waiting import at_most
-from worker.volumes import host_paths, incoming, mount, options
+from worker.volumes import host_paths, incoming, mount, options, path_replacement
 from worker.volumes.api_view import ANONYMOUS, LOCAL, Volume
 from worker.volumes.damaged_record import warning
 from worker.volumes.directories import incoming_ids
@@ -62,6 +65,7 @@ REPORT_PAUSE_S = 0.1  # the leader writes each report to the Raft log
 ERROR_MAX = 10_000  # errors are cut to this number of characters; other nodes may send long ones
 _UNKNOWN = Usage(size=-1, changed_at=0.0)
 
+T = TypeVar("T")
 Send = Callable[[VolumeReply], Awaitable[None]]
 ContainersOf = Callable[[str], Iterable[str]]
 Release = Callable[[str], Awaitable[None]]
@@ -98,6 +102,7 @@ class VolumeRequestHandler:
         self._containers_of = containers_of
         self._offers = offers
         self._open_volume = open_volume
+        self._replacing = asyncio.Lock()  # a new leader repeats the request of the last one
 
     def inventory(self) -> VolumeInventory | None:
         """Return the names of this node's volumes, or None if there are too many to report."""
@@ -156,6 +161,8 @@ class VolumeRequestHandler:
 
     async def _work(self, request: VolumeRequest, send: Send) -> VolumeReply:
         match request.action:
+            case action if action == LIST and request.is_patient:
+                return await _with_progress(self._list(request), request, send)
             case action if action == LIST:
                 return await self._list(request)
             case action if action == FIND_PATHS:
@@ -177,6 +184,9 @@ class VolumeRequestHandler:
                 if replaces and (why := await self._swap_obstacle(request.name)):
                     raise Conflict(why)
                 await self._volumes.swap(request.name, request.new_name, request.old_name)
+            case action if action == REPLACE_PATH:
+                async with self._replacing:
+                    await _with_progress(self._replace_path(request), request, send)
             case action if action == MARK:
                 await _with_progress(self._mark(request.marks), request, send)
             case action if action == DISCARD:
@@ -210,6 +220,27 @@ class VolumeRequestHandler:
         if running := {*self._offers.running_with(name)} & {*self._containers_of(name)}:
             return f"container {min(running)} runs with volume {name}; stop it first"
         return ""
+
+    async def _replace_path(self, request: VolumeRequest) -> None:
+        """Safe to repeat. The rename comes first: users are told to remove `new_name`."""
+        volumes, new, old = self._volumes, request.new_name, request.old_name
+        if is_first := volumes.has(new):
+            if why := await self._swap_obstacle(self._find(request.name).name):
+                raise Conflict(why)
+            await volumes.rename(new, old)
+        if not volumes.has(old):
+            return
+        live, [path] = volumes.path(request.name), request.paths
+        try:
+            await run_in_thread_shielded(path_replacement.replace, live, volumes.root / old, path)
+        except (ShoalError, OSError) as error:
+            if not is_first:
+                raise Conflict(f"{describe(error)}; volume {old} may have the old files") from error
+            await volumes.rename(old, new)
+            raise
+        with contextlib.suppress(ShoalError, OSError):  # the path is restored all the same
+            if not await read_in_thread(os.listdir, volumes.path(old)):
+                await volumes.remove(old)
 
     async def _remove(self, name: str) -> None:
         """Remove a volume if it exists."""
@@ -269,12 +300,13 @@ class VolumeRequestHandler:
                 swap_obstacle = await self._swap_obstacle(volume.name)
         else:
             found = list(filter(_stays, self._volumes.records()))
-        disk = await read_in_thread(os.statvfs, self._volumes.root)
-        sizes = await self._sizes(found)
+        disk = await read_in_thread(read_room, self._volumes.root)
+        sizes = await self._sizes(found, None if request.is_patient else SIZES_S)
         described = (
             LocalVolume(
                 name=volume.name,
                 size=sizes.get(volume.name, _UNKNOWN).size,
+                allocated=sizes.get(volume.name, _UNKNOWN).allocated,
                 changed_at=sizes.get(volume.name, _UNKNOWN).changed_at,
                 obstacle=obstacle(volume),
                 containers=tuple(self._containers_of(volume.name)),
@@ -287,17 +319,18 @@ class VolumeRequestHandler:
             request_id=request.request_id,
             is_done=True,
             volumes=tuple(described),
-            free_bytes=disk.f_bavail * disk.f_frsize,
+            free_bytes=disk.free,
+            reserved_bytes=disk.reserve,
         )
 
-    async def _sizes(self, volumes: list[Volume]) -> dict[str, Usage]:
+    async def _sizes(self, volumes: list[Volume], limit_s: float | None) -> dict[str, Usage]:
         """Return the size and the last change of each volume, by name.
 
         Only plain directories are measured. Volumes that the disk cannot read are left out, and so
-        are sizes that are not known after SIZES_S seconds in all.
+        are sizes that are not known after `limit_s` seconds in all.
         """
         sizes = {}
-        async with at_most(SIZES_S):
+        async with at_most(limit_s):
             for volume in volumes:
                 if volume.plain and self._volumes.has(volume.name):
                     path = self._volumes.path(volume.name)
@@ -308,17 +341,17 @@ class VolumeRequestHandler:
 
 
 async def _with_progress(
-    work: Coroutine[None, None, None],
+    work: Coroutine[None, None, T],
     request: VolumeRequest,
     send: Send,
     copied: Callable[[], int] = int,
-) -> None:
+) -> T:
     """Do `work`, and say regularly that it goes on, because the leader would give up otherwise."""
     working = asyncio.get_running_loop().create_task(work)
     try:
         while not (await asyncio.wait((working,), timeout=PROGRESS_S))[0]:
             await send(VolumeReply(request_id=request.request_id, copied_bytes=copied()))
-        await working
+        return await working
     finally:
         await cancel_and_wait(working)
 
@@ -326,17 +359,16 @@ async def _with_progress(
 async def _backup_reply(
     do: DoBackupTask, task: BackupTask, request: VolumeRequest, send: Send
 ) -> VolumeReply:
-    copied, result = 0, None
+    copied = 0
 
     def progress(count: int) -> None:
         nonlocal copied
         copied = max(copied, count)
 
-    async def work() -> None:
-        nonlocal result
-        result = await do(task, progress)
+    async def work() -> BackupResult:
+        return await do(task, progress)
 
-    await _with_progress(work(), request, send, lambda: copied)
+    result = await _with_progress(work(), request, send, lambda: copied)
     return VolumeReply(
         request_id=request.request_id, is_done=True, copied_bytes=copied, backup=result
     )

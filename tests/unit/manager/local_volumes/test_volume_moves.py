@@ -57,6 +57,7 @@ class Volumes:
         self.world = world
         self.on: dict[str, dict[str, LocalVolume]] = {"n1": {}, "n2": {}, "n3": {}}
         self.free_bytes = 10**9
+        self.is_slow = False  # measuring takes longer than nodes usually wait
         self.fails: dict[str, str] = {}  # action -> reason why nodes refuse it
         self.away: set[str] = set()  # actions after which the node is lost, so that no answer comes
         self.when: dict[str, Callable[[], object]] = {}  # action -> function to call before it
@@ -102,6 +103,8 @@ class Volumes:
         found = tuple(
             replace(v, name=name) for name, v in volumes.items() if request.name in ("", name)
         )
+        if self.is_slow and not request.is_patient:
+            found = tuple(replace(one, size=-1, allocated=0) for one in found)
         return VolumeReply(request_id="", volumes=found, free_bytes=self.free_bytes)
 
     def world_runs(self) -> list[str]:
@@ -507,8 +510,10 @@ async def test_a_move_is_refused_if_the_volume_cannot_be_moved(moving: Moving) -
     assert "cannot be moved: plugin x keeps its files" in await refusal(moving)
     volumes.add("n1", containers=("shell",))
     assert "container shell on n1 has volume data too" in await refusal(moving)
-    volumes.add("n1", size=10**10)
-    assert "has 10000 MB, and n3 has only 1000 MB free" in await refusal(moving)
+    for volumes.is_slow in (True, False):
+        for field in ("size", "allocated"):
+            volumes.add("n1", **{field: 10**10})
+            assert "has 10000 MB, and n3 has only 1000 MB free" in await refusal(moving)
     volumes.add("n1")
     assert "from n1 to the same node" in await refusal(moving, "n1", "n1")
     assert "data is on n1 already" in await refusal(moving, "n1")

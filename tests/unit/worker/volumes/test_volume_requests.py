@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import ANY
 
 import msgspec
 import pytest
@@ -23,13 +24,14 @@ from common.protocol.local_volumes import (
     LIST,
     OFFER,
     PLACE,
+    REPLACE_PATH,
     SET_ASIDE,
     SWAP,
     LocalVolume,
     VolumeReply,
     VolumeRequest,
 )
-from worker.volumes import incoming, volume_requests
+from worker.volumes import incoming, path_replacement, volume_requests
 from worker.volumes.offers import VolumeOffers
 from worker.volumes.transfer.items import End, Failed, Parser
 from worker.volumes.volume_requests import VolumeRequestHandler
@@ -112,7 +114,7 @@ async def test_only_volumes_that_stay_on_the_node_are_listed(nodes: list[Node]) 
     os.utime(old.volumes.path("data") / "logs/empty", (9000, 2000))
     reply = await old.ask(LIST)
     assert reply.volumes == (
-        LocalVolume(name="data", size=7, changed_at=2000.0, containers=("shell",)),
+        LocalVolume(name="data", size=7, allocated=ANY, changed_at=2000.0, containers=("shell",)),
         LocalVolume(
             name="folder", obstacle="its option device=/srv/data names a place outside the volume"
         ),
@@ -420,3 +422,27 @@ async def test_a_volume_is_not_replaced_under_a_container_or_a_mount(
         node.running = running
         assert (await node.ask(SWAP, "data", **names)).is_done
     assert (node.volumes.path("before") / "table").exists()
+
+
+async def test_a_patient_request_measures_a_slow_volume(
+    nodes: list[Node], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(volume_requests, "SIZES_S", 0)
+    assert (await nodes[0].ask(LIST, "data")).volumes[0].size == -1
+    assert (await nodes[0].ask(LIST, "data", is_patient=True)).volumes[0].size == 7
+
+
+@pytest.mark.parametrize("path", ["table", "deleted"])
+async def test_a_restored_path_leaves_a_volume_only_for_replaced_files(
+    nodes: list[Node], path: str
+) -> None:
+    node = nodes[0]
+    await node.volumes.create("new")
+    (node.volumes.path("new") / path).write_text("restored")
+    path_replacement.prepare(node.volumes.root / "new", path)
+    for _ in range(2):
+        await node.start()
+        reply = await node.ask(REPLACE_PATH, "data", new_name="new", old_name="old", paths=(path,))
+        assert reply.is_done
+    assert (node.volumes.path("data") / path).read_text() == "restored"
+    assert (node.volumes.has("new"), node.volumes.has("old")) == (False, path == "table")
