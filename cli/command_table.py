@@ -29,6 +29,7 @@ COMMANDS = {
     "events": ("host.system", "Show events of the cluster and this node as they happen."),
     "audit": ("monitoring.audit", "Show who has changed what, and who was refused."),
     "top": ("monitoring.top", "Show tasks, their resource use, and running updates."),
+    "incidents": ("monitoring.incidents", "List what went wrong in the last week."),
     "why": ("monitoring.why", "Explain what is wrong, and what to do."),
     "alert": ("monitoring.alert", "Report the errors of the cluster to a chat."),
     "console": ("console", "Show the cluster in your web browser."),

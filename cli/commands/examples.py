@@ -78,6 +78,7 @@ EXAMPLES = {
     "events": "shoal events --since 1h --filter type=service",
     "inspect": "shoal inspect --format '{{.ID}}' web",
     "top": "shoal top",
+    "incidents": "shoal incidents --since 24h shop",
     "why": "shoal why web",
 }
 

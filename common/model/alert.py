@@ -1,4 +1,7 @@
-"""A webhook that receives the errors of `shoal why`."""
+"""How people learn of errors: at once by a webhook, or afterwards from the incidents."""
+
+import datetime as dt
+import enum
 
 from common.model.base import Model, Object
 
@@ -27,3 +30,28 @@ class NewAlert(Model, frozen=True, kw_only=True, forbid_unknown_fields=True):
     url: str
     name: str = ""
     is_heartbeat: bool = False
+
+
+class IncidentKind(enum.Enum):
+    SILENT = "silent"
+    SHUT_DOWN = "shut-down"
+    REBOOT = "reboot"
+    NO_PATH = "no-path"
+    NO_LEADER = "no-quorum"
+    NO_TASK = "no-task"
+    TASK_FAILED = "task-failed"
+    OUT_OF_MEMORY = "out-of-memory"
+
+
+class Incident(Object, frozen=True, kw_only=True):
+    """Something that went wrong with a node, a service or the cluster, `count` times in a row."""
+
+    kind: IncidentKind
+    subject: str = ""  # id of the node or service
+    name: str = "the cluster"
+    stack: str | None = None  # None unless the subject is a service
+    start: dt.datetime
+    end: dt.datetime | None = None  # None while it lasts
+    count: int = 1
+    pause_s: float = 0.0  # the time between its repeats
+    detail: str = ""

@@ -9,6 +9,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from common.model.access import AccessRole, Caller
+from common.model.alert import Incident
 from common.model.backups import CLUSTER, REPOSITORY, BackupPlan, BackupStatus, Kit, Repository
 from common.model.base import Object
 from common.model.certificates import AcmeAccount, Certificate
@@ -57,6 +58,8 @@ class ScopedView(View):
         if isinstance(object, BackupStatus):
             is_shown = object.id in (CLUSTER, REPOSITORY) or self.get(VolumeRecord, object.id)
             return object if is_shown else None
+        if isinstance(object, Incident):
+            return object if object.stack is None or caller.has_stack(object.stack) else None
         if not isinstance(object, _OF_STACKS):
             return None
         if not caller.has_stack(stack_of(self._whole, object)) and not (

@@ -1,15 +1,20 @@
 """Finds services whose tasks keep crashing. Between two crashes, all their tasks run."""
 
 import datetime as dt
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import pairwise
 
+from common.model.alert import Incident
+from common.model.cluster import Cluster
+from common.model.remedy import command
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from manager.diagnosis.problems import Problem
 from manager.diagnosis.task_advice import after_end
+from manager.history.incidents import FAILURES, describe
 from manager.history.timeline import AGE_MAX, TimelineEntry
-from manager.orchestrator.reconcile_state import TaskPlan
+from manager.orchestrator.reconcile_state import Slot, TaskPlan
+from manager.specs.revisions import present
 from manager.specs.servers import is_server
 from manager.store.view import View
 
@@ -20,6 +25,7 @@ def crash_problems(
     view: View, history: Iterable[TimelineEntry], now: dt.datetime
 ) -> Iterator[Problem]:
     failed = {entry.id for entry in history if entry.node_id}
+    failed |= {one.subject for one in view.all(Incident) if one.kind in FAILURES}
     # The timeline has no entry for an end with exit code 0.
     done = {task.service_id for task in view.all(Task) if task.status.state is TaskState.COMPLETE}
     for id in sorted(failed | done):
@@ -40,6 +46,36 @@ def crash_problems(
                 tried="each failure was followed by a new task",
                 remedy=advice.remedy,
             )
+        elif crashes := _loop_of_deleted_tasks(view, service, slots, now):
+            yield Problem(
+                severity="error",
+                kind="service",
+                id=id,
+                name=service.spec.name,
+                text="its tasks keep failing",
+                reasons=(f"it {describe(crashes, now)}",),
+                tried="each failure was followed by a new task",
+                remedy="see their output: " + command("service", "logs", service.spec.name),
+            )
+
+
+def _loop_of_deleted_tasks(
+    view: View, service: Service, slots: Collection[Slot], now: dt.datetime
+) -> Incident | None:
+    """Return the incident of a crash loop that the history of tasks is too short to show."""
+    limits = (one.spec.orchestration.task_history_retention_limit for one in view.all(Cluster))
+    if not any(0 <= limit <= CRASHES for limit in limits):
+        return None
+    for one in view.find(Incident, subject=service.id):
+        if one.kind not in FAILURES or one.end is None or one.end < present(service).at:
+            continue
+        successors = [slot.latest for slot in slots if slot.latest.created_at >= one.start]
+        if not successors or any(t.status.state is not TaskState.RUNNING for t in successors):
+            continue  # the missing task is reported
+        each = one.count / len(successors)
+        if each > CRASHES - 1 and now - one.end < 2 * (one.end - one.start) / (each - 1):
+            return one
+    return None
 
 
 def _is_loop(service: Service, tasks: Sequence[Task], now: dt.datetime) -> bool:

@@ -120,7 +120,7 @@ class RaftNode:
         self._announcing: asyncio.TimerHandle | None = None
         # Time of the leader's last message, or of the end of this member's own leadership, on the
         # event loop's clock.
-        self._leader_heard: float | None = None
+        self.leader_heard: float | None = None
 
     # Public methods
 
@@ -147,14 +147,14 @@ class RaftNode:
         """
         if self._raft.role is Role.LEADER:
             return 0.0
-        if self._leader_heard is None:
+        if self.leader_heard is None:
             return None
-        return asyncio.get_running_loop().time() - self._leader_heard
+        return asyncio.get_running_loop().time() - self.leader_heard
 
     @property
     def is_first_leader(self) -> bool:
         """Whether this member leads, and knows of no earlier leader."""
-        knew_leader = self.knew_leader or self._leader_heard is not None
+        knew_leader = self.knew_leader or self.leader_heard is not None
         return self._raft.role is Role.LEADER and not knew_leader
 
     async def wait_change(self, seen: RaftStatus) -> RaftStatus:
@@ -209,7 +209,7 @@ class RaftNode:
             self._peer_addresses.learn(self._raft.log.configuration, envelope)
             self._raft.step(envelope.message)
             if envelope.message.source == self._raft.leader_id:
-                self._leader_heard = asyncio.get_running_loop().time()
+                self.leader_heard = asyncio.get_running_loop().time()
         except ProtocolError as error:
             _LOG.warning("dropped a Raft message of node %s: %s", node_id, error)
         self._wake.set()
@@ -539,7 +539,7 @@ class RaftNode:
             return
         was_leader = self._seen[0] == Role.LEADER.value
         if was_leader and seen[:2] != self._seen[:2]:
-            self._leader_heard = asyncio.get_running_loop().time()
+            self.leader_heard = asyncio.get_running_loop().time()
             self._fail_waiters()
         self._seen = seen
         changed, self._changed = self._changed, asyncio.Event()

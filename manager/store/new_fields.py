@@ -13,7 +13,7 @@ import msgspec
 
 from common.errors import Conflict, ShoalError
 from common.model.access import Access, AccessRoot
-from common.model.alert import Alert
+from common.model.alert import Alert, Incident
 from common.model.audit import AuditPage
 from common.model.backups import BackupPlan, BackupStatus
 from common.model.base import Object
@@ -66,6 +66,7 @@ NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
     AcmeAccount: (NewField("id", "0.3.0", "certificates for routes"),),
     Certificate: (NewField("id", "0.3.0", "certificates for routes"),),
     Alert: (NewField("id", "0.4.0", "alerts"),),
+    Incident: (NewField("id", "0.5.0", "incidents"),),
     BackupPlan: (NewField("id", "0.4.0", "backups in a repository"),),
     BackupStatus: (NewField("id", "0.4.0", "backups in a repository"),),
     Deployment: (NewField("id", "0.4.0", "deployments of stacks"),),

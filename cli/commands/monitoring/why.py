@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from cli.commands.monitoring.incidents import fetch_last_day, incident_line
 from cli.commands.monitoring.why_subject import Subject, find_subject
 from cli.daemon.client import Client
 from cli.daemon.errors import CliError
@@ -43,8 +44,8 @@ _COLOURS = {"error": "red", "warning": "yellow"}
 def why(client: Client, output: str, check: bool, name: str | None) -> None:
     """Explain what is wrong, and what to do.
 
-    Without a name, shows all problems of the cluster. With the name of a service, a stack or a
-    node, shows the problems that concern it, and its newest events of the last hour.
+    Without a name, shows all problems of the cluster, and counts the last day's incidents. With
+    the name of a service, a stack or a node, shows its problems, incidents and newest events.
     """
     subject = find_subject(client, name) if name else None
     problems = subject.problems(client) if subject else client.get("/shoal/problems")
@@ -69,6 +70,14 @@ def _show(
         click.echo(f"Without a leader, it is not known whether {what} has problems.")
     elif not problems:
         click.echo(f"{name or 'The cluster'} has no problems.")
+    incidents = fetch_last_day(client, subject)
+    if incidents and subject:
+        click.echo("Incidents in the last 24 hours:")
+        for incident in incidents[-EVENTS:]:
+            click.echo("\n".join(wrapped(incident_line(incident), _width(), "  ", " " * 19)))
+    elif incidents:
+        count = fmt.counted(len(incidents), "incident")
+        click.echo(f"{count} in the last 24 hours; see `shoal incidents`.")
     if name is None and (note := try_overview(client).get("Note")):
         draw(click.style("\n".join(wrapped(fmt.printable(note), _width(), "", "  ")), dim=True))
     if subject and (events := subject.events(client)):

@@ -1,4 +1,4 @@
-"""Routes that show the cluster's current problems, and its events and usage in the last hour."""
+"""Routes that show the cluster's problems and incidents, and its recent events and usage."""
 
 import asyncio
 import datetime as dt
@@ -9,11 +9,13 @@ from typing import TYPE_CHECKING
 from aiohttp import web
 
 from common.clock import Clock
+from common.model.alert import Incident
 from common.model.caller import acting_as, restricted_caller
 from common.model.node import Node
 from common.model.service import Service
 from common.protocol.usage_history import STEP_S, UsageSeries
 from node.api.cluster.services import leading_manager
+from node.api.server import params
 from node.api.server.backend import Backend
 from node.api.server.route import Route, json_response
 from node.api.server.streaming import json_objects
@@ -36,6 +38,7 @@ class DiagnosisRoutes:
         return [
             Route("GET", "/shoal/problems", self.problems, on_leader=True, stale=True),
             Route("GET", "/shoal/history", self.history, on_leader=True, stale=True),
+            Route("GET", "/shoal/incidents", self.incidents, on_leader=True, stale=True),
             Route("GET", "/shoal/usage-history", self.usage, on_leader=True),
             Route("GET", "/shoal/watch", self.watch, on_leader=True, endless=True),
         ]
@@ -65,6 +68,31 @@ class DiagnosisRoutes:
         wanted = manager.api.services.get(service).id if service else ""
         timeline = _timeline(manager)
         return json_response([entry for entry in timeline if wanted in ("", entry.id)])
+
+    async def incidents(self, request: web.Request) -> web.StreamResponse:
+        """List the incidents of the last week that had not ended by `since`, oldest first."""
+        # Imported on first use, because only managers need it.
+        from manager.history.incidents import describe, duration_s, is_recent
+
+        now, since_s = self._daemon.clock.now(), params.time_ns(request, "since") / 1e9
+        found = leading_manager(self._daemon).store.view().find(Incident)
+        return json_response(
+            [
+                {
+                    "Kind": one.kind.value,
+                    "SubjectID": one.subject,
+                    "Name": one.name,
+                    "Stack": one.stack,
+                    "Start": one.start,
+                    "End": one.end,
+                    "Count": one.count,
+                    "Seconds": duration_s(one, now),
+                    "Text": describe(one, now),
+                }
+                for one in sorted(found, key=lambda one: (one.start, one.stack is not None))
+                if is_recent(one, now) and (one.end or now).timestamp() >= since_s
+            ]
+        )
 
     async def usage(self, request: web.Request) -> web.StreamResponse:
         """Return the CPUs and memory in use in the last hour, one value for every 15 seconds.

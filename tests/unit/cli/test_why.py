@@ -89,6 +89,6 @@ def test_the_events_of_a_stack_say_what_they_concern(monkeypatch):
     at = dt.datetime.now(dt.UTC).isoformat()
     events = [{"At": at, "Kind": "stack", "ID": "1", "Name": "shop", "Text": "created"}]
     monkeypatch.setattr("cli.commands.monitoring.why.find_subject", lambda *_: Subject((), "shop"))
-    monkeypatch.setattr(Client, "get", lambda *_: events)
+    monkeypatch.setattr(Client, "get", lambda _, path, **__: events if "history" in path else [])
     said = CliRunner().invoke(shoal, ["-H", "unix:///none", "why", "shop"])
     assert said.stdout.endswith("shop: created\n")
