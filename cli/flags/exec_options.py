@@ -1,14 +1,10 @@
-"""The options that `exec` and `service exec` have in common."""
+"""The options that `exec`, `service exec` and `stack exec` have in common."""
 
 import click
 
 from cli.flags.option_groups import combined
 
-exec_options = combined(
-    click.option(
-        "-i", "--interactive", is_flag=True, help="Send your standard input to the command."
-    ),
-    click.option("-t", "--tty", is_flag=True, help="Give the command a terminal."),
+process_options = combined(
     click.option(
         "-d", "--detach", is_flag=True, help="Return at once, without waiting for the command."
     ),
@@ -33,4 +29,11 @@ exec_options = combined(
         metavar="DIR",
         help="Directory in which the command starts (default: that of the container).",
     ),
+)
+exec_options = combined(
+    click.option(
+        "-i", "--interactive", is_flag=True, help="Send your standard input to the command."
+    ),
+    click.option("-t", "--tty", is_flag=True, help="Give the command a terminal."),
+    process_options,
 )

@@ -31,6 +31,8 @@ def unpack(archive: tarfile.TarFile, directory: Path, name: str, *, owners: bool
     writer = _Writer(archive, directory, name, owners and os.geteuid() == 0)
     for member in archive:
         inner = writer.path(member.name)
+        if member.offset and member.issym() and inner == PurePosixPath(name):
+            raise CliError(f"the archive names {member.name} twice, once as a link")
         if ".." in inner.parts or inner.is_absolute():
             raise CliError(
                 f"the archive names {member.name}, which is outside the copied directory"

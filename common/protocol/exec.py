@@ -14,6 +14,33 @@ import msgspec
 CREDIT = 16  # number of output messages that may be sent before the first ExecCredit
 INPUT_CREDIT = 16  # number of input messages that may be sent before the first ExecInputAck
 PIECE = 32 * 1024  # maximum number of bytes in one message
+COPY_PIECE = 4 * PIECE  # the same for the archives of copies
+TRANSFERS_SINCE = "0.5.0"
+
+
+class Download(msgspec.Struct, frozen=True, tag="download"):
+    """The output is a tar of `path`, or of its target if it is a link."""
+
+    path: str
+
+
+class Upload(msgspec.Struct, frozen=True, tag="upload"):
+    """The input is a tar of one file or directory, which is copied to `path`.
+
+    The output comes first: /NAME if the copy has to be called NAME, or / if it keeps its name.
+    """
+
+    path: str
+    is_directory: bool = False
+
+
+class Tunnel(msgspec.Struct, frozen=True, tag="tunnel"):
+    """Input and output are those of a TCP connection to a port of the task."""
+
+    port: int
+
+
+Transfer = Download | Upload | Tunnel
 
 
 class ExecRequest(msgspec.Struct, frozen=True, kw_only=True, tag="exec"):
@@ -34,6 +61,12 @@ class ExecRequest(msgspec.Struct, frozen=True, kw_only=True, tag="exec"):
     detach: bool = False
     privileged: bool = False
     size: tuple[int, int] | None = None  # rows and columns of the terminal
+    transfer: Transfer | None = None  # what the agent does itself, instead of a command
+
+    @property
+    def piece(self) -> int:
+        """The maximum number of bytes in one message."""
+        return PIECE if isinstance(self.transfer, Tunnel | None) else COPY_PIECE
 
 
 class ExecInput(msgspec.Struct, frozen=True, kw_only=True, tag="exec-in"):

@@ -25,6 +25,7 @@ LEFT_OUT = {
     r"certificate (enable|renew)": "would ask Let's Encrypt: test_certificates.py has pebble",
     r"< dump\.sql": "needs a database: test_real_deployments.py gives input to a command",
     r"^shoal backup ": "needs a repository, and versions of earlier days",
+    r"stack port-forward": "runs until Ctrl-C: test_stack_streams.py",
     r"exec -it": "needs a terminal",
 }
 
@@ -59,7 +60,7 @@ BEFORE = {
     "compose-projects": {
         "shoal stack plan": "for file in nginx.conf init.sql db.env; do echo >$file; done",
         "shoal stack deploy -m": "echo 'gzip on;' >nginx.conf",
-        "shoal service exec": "tar -cf uploads.tar new.txt",
+        "shoal stack cp": "mkdir -p uploads; cp new.txt uploads",
     },
     "deployments": {
         "shoal stack deploy": "echo '#!/bin/sh' >python;"

@@ -9,7 +9,6 @@ from common.protocol.dispatcher import ToAgent
 from common.protocol.exec import (
     CREDIT,
     INPUT_CREDIT,
-    PIECE,
     ExecCredit,
     ExecEnd,
     ExecInput,
@@ -64,6 +63,7 @@ class ExecRunner:
 
     def __init__(self, request: ExecRequest, start: Start, send: Send) -> None:
         self._request = request
+        self._piece = request.piece
         self._start = start
         self._send = send
         self._credit = asyncio.Semaphore(CREDIT)
@@ -80,7 +80,7 @@ class ExecRunner:
         match message:
             case ExecCredit():
                 self._credit.release()
-            case ExecInput() if not self._input.full() and len(message.data) <= PIECE:
+            case ExecInput() if not self._input.full() and len(message.data) <= self._piece:
                 self._input.put_nowait(message.data)
             case ExecResize():
                 self._size = message.rows, message.columns
@@ -112,8 +112,8 @@ class ExecRunner:
             writer = group.create_task(self._write(process), name="exec input")
             while (piece := await process.read()) is not None:
                 stream, data = piece
-                for begin in range(0, len(data) or 1, PIECE):  # a run begins with an empty piece
-                    await self._output(stream, data[begin : begin + PIECE])
+                for begin in range(0, len(data) or 1, self._piece):  # a run begins with no data
+                    await self._output(stream, data[begin : begin + self._piece])
             try:
                 code = await process.exit_code()
             except NotStarted as error:

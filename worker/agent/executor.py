@@ -34,6 +34,7 @@ from worker.agent.api_sockets import TARGET, ApiSockets
 from worker.agent.drain import drain
 from worker.agent.exec_clients import RunClients
 from worker.agent.exec_runner import NotStarted, Process
+from worker.agent.exec_transfers import start_transfer
 from worker.agent.node_paths import adapt_mounts
 from worker.agent.project_mounts import ProjectMounts
 from worker.agent.task_images import TaskImages
@@ -436,6 +437,9 @@ class EngineExecutor:
         return task_usage(task_id, sample) if sample["memory_stats"] else None
 
     async def exec(self, request: ExecRequest) -> Process:
+        if request.transfer is not None:
+            container = self._engine.find(self._must_find(request.task_id))
+            return start_transfer(self._engine.files, container, request.transfer)
         if not request.command:
             return await self._runs.connect(request)
         config = ExecConfig(

@@ -17,7 +17,8 @@ from cli.daemon.client import Client
 from cli.daemon.connection import Response
 from cli.daemon.errors import ApiError, CliError
 from cli.output.command import CONTAINER, pass_client
-from cli.output.new_file import CHUNK, is_link_to_output, write_archive
+from cli.output.new_file import CHUNK, write_archive
+from cli.output.progress.download import check_target, local_destination
 from cli.output.unpack import unpack
 
 _STAT_HEADER = "X-Docker-Container-Path-Stat"
@@ -89,29 +90,14 @@ def place(text: str) -> tuple[str, str] | None:
 
 
 def _copy_out(client: Client, ref: str, path: str, target: str, how: How) -> None:
-    if target == "-" and sys.stdout.isatty():
-        raise click.UsageError(
-            "the archive would go to the terminal: redirect it to a file or a pipe"
-        )
-    if is_link_to_output(Path(target)):
-        raise CliError(f"cannot copy to {target}: write - as the target, and add: | tar -xO")
-    here, source = Path(target), _followed(client, ref, path)[0] if how.follow else path
+    check_target(target)
+    source = _followed(client, ref, path)[0] if how.follow else path
     response = client.open("GET", f"/containers/{ref}/archive", query={"path": source})
     if target == "-":
         shutil.copyfileobj(response, sys.stdout.buffer, CHUNK)
         return
     is_directory = bool(_told(response)["mode"] & _GO_DIRECTORY)
-    if target.endswith(("/", "/.")) and not here.is_dir() and not is_directory:
-        raise CliError(f"cannot copy to {target}: there is no such directory; create it first")
-    if here.is_dir():
-        parent, name = here, PurePosixPath(path).name
-        name = "" if path.endswith("/.") else name
-    else:
-        parent, name = here.parent, here.name
-    if not parent.is_dir():
-        raise CliError(f"cannot copy to {target}: there is no directory {parent}; create it first")
-    if is_directory and here.exists() and not here.is_dir():
-        raise CliError(f"cannot copy the directory {path} over the file {target}; name a directory")
+    parent, name = local_destination(path, target, is_directory=is_directory)
     with tarfile.open(fileobj=response, mode="r|") as archive:
         unpack(archive, parent, name, owners=how.owners)
 

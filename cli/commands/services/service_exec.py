@@ -1,9 +1,12 @@
 """Implements `shoal service exec`, which runs a command in a service's container on any node."""
 
 import contextlib
+import fcntl
 import os
 import shutil
+import stat
 import sys
+import termios
 from typing import Any
 
 import click
@@ -41,6 +44,8 @@ def exec_in_service(
     """
     if tty and interactive and not detach and not sys.stdin.isatty():
         raise click.UsageError("standard input is not a terminal: leave out --tty")
+    if not interactive and _has_input():
+        click.echo("Warning: the command does not get your input; to send it, add -i", err=True)
     service, place = target(ref)
     size = shutil.get_terminal_size()
     config: dict[str, Any] = {
@@ -62,6 +67,17 @@ def exec_in_service(
     output = Output(tty)
     has_left = detach or _attach(client, id, output, interactive=interactive, tty=tty)
     return _exit_code(client, id, output.size, has_left=has_left)
+
+
+def _has_input() -> bool:
+    """Whether standard input is a file or pipe with data, as in `… < dump.sql`."""
+    try:
+        info = os.fstat(fd := sys.stdin.fileno())
+        if stat.S_ISFIFO(info.st_mode):
+            return any(fcntl.ioctl(fd, termios.FIONREAD, bytes(4)))
+        return stat.S_ISREG(info.st_mode) and info.st_size > 0 == os.lseek(fd, 0, os.SEEK_CUR)
+    except (AttributeError, OSError, ValueError):  # it is closed
+        return False
 
 
 def target(ref: str) -> tuple[str, dict[str, object]]:

@@ -53,9 +53,16 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 T = TypeVar("T")
 _NOTES_MAX = 200  # as many as a deployment stores
+_COMMANDS = {
+    "cp": "stacks.stack_cp",
+    "exec": "stacks.stack_exec:exec_in_stack",
+    "port-forward": "stacks.stack_port_forward:port_forward",
+    "restart": "stacks.stack_exec",
+    "run": "stacks.stack_run:run_in_stack",
+}
 
 
-@click.group(commands=LazyCommands("stack", {"run": "stacks.stack_run:run_in_stack"}))
+@click.group(commands=LazyCommands("stack", _COMMANDS))
 def stack() -> None:
     """Deploy, show and remove stacks from compose files."""
 

@@ -13,9 +13,9 @@ from msgspec.structs import replace
 from common.errors import Conflict, NotFound, Unavailable
 from common.ids import Ids
 from common.protocol.exec import (
+    COPY_PIECE,
     CREDIT,
     INPUT_CREDIT,
-    PIECE,
     ExecCancel,
     ExecCredit,
     ExecEnd,
@@ -77,8 +77,8 @@ class RemoteExec:
 
         After the end of the process, the data is discarded.
         """
-        for begin in range(0, len(data), PIECE):
-            await self._input(data[begin : begin + PIECE])
+        for begin in range(0, len(data), self.request.piece):
+            await self._input(data[begin : begin + self.request.piece])
 
     async def close_stdin(self) -> None:
         await self._input(b"")
@@ -109,7 +109,7 @@ class RemoteExec:
             case ExecOutput():
                 self.has_output = True
                 self.output_bytes += len(reply.data)
-                if self._requests.spend(reply.request_id) and len(reply.data) <= 4 * PIECE:
+                if self._requests.spend(reply.request_id) and len(reply.data) <= COPY_PIECE:
                     self._output.append((reply.stream, reply.data))
                     self._news.set()
                 else:
@@ -120,7 +120,8 @@ class RemoteExec:
                 self._requests.close(reply.request_id)
                 self._finish(reply.exit_code, reply.error)
             case None:
-                self.fail(f"the connection to {node} is lost; the process may still be running")
+                rest = "" if self.request.transfer else "; the process may still be running"
+                self.fail(f"the connection to {node} is lost{rest}")
 
     def fail(self, error: str) -> None:
         """End the connection to the process with `error`, unless it has ended."""

@@ -19,7 +19,7 @@ from worker.engine.model.container import Container
 
 _PARAMETERS = (
     "name", "fromImage", "repo", "tag", "image", "path", "signal", "force", "slot", "node", "to",
-    "all", "stack", "from", "allowEmpty",
+    "all", "stack", "from", "allowEmpty", "port",
 )  # fmt: skip
 _FIELDS = ("Image", "Container", "Service", "User", "Privileged", "ForceNewCluster")
 

@@ -26,6 +26,7 @@ from common.wire import rpc
 from common.wire.message_stream import Stream, StreamClosed
 from common.wire.paced_stream import paced
 from node.api.cluster.on_leader import WRITE_WAIT_S, require_manager
+from node.api.cluster.service_transfers import ServiceTransferRoutes
 from node.api.cluster.services import leading_manager
 from node.api.containers.containers import size
 from node.api.containers.exec import ExecStart
@@ -55,6 +56,7 @@ class ServiceExecRoutes:
             Route("GET", "/shoal/exec/{id}/stream", self.stream),
             Route("POST", "/shoal/exec/{id}/resize", self.resize, on_leader=True),
             Route("GET", "/shoal/exec/{id}/json", self.inspect, on_leader=True),
+            *ServiceTransferRoutes(self._daemon).routes(),
         ]
 
     async def create(self, request: web.Request) -> web.StreamResponse:

@@ -22,7 +22,7 @@ from cli.main import shoal
         ("compose up web", "shoal stack deploy -f compose.yaml STACK"),
         ("compose", "shoal stack deploy -f compose.yaml STACK"),
         ("compose down", "shoal stack rm STACK"),
-        ("compose cp a web:/tmp", "shoal service exec -i STACK_SERVICE sh -c 'cat > PATH' < FILE"),
+        ("compose cp a web:/tmp", "shoal stack cp STACK SOURCE TARGET"),
         ("service cp a db:/tmp", "shoal service exec -i db sh -c 'cat > PATH' < FILE"),
         ("service cp db:/tmp/a ./b:c", "shoal service exec db cat FILE"),
         ("services", "shoal service ls"),

@@ -113,12 +113,13 @@ class Files:
         *,
         keep_kinds: bool = False,
         to_user: bool = False,
+        like_cp: bool = False,
     ) -> None:
         """Unpack the tar in `chunks` into the directory `path`.
 
         With `keep_kinds`, a directory is never replaced by a file, nor a file by a directory. With
         `to_user`, the container's user owns the unpacked files. Otherwise, or if the container has
-        no user in its settings, the files keep the owners in the tar.
+        no user in its settings, the files keep the owners in the tar. For `like_cp`, see `unpack`.
 
         Raises NotFound, Invalid, Conflict, Unavailable.
         """
@@ -137,10 +138,11 @@ class Files:
                     raise
             with _name_container(container):
                 # This also closes `fd`.
-                tar_extractor.unpack(fd, directory, source, keep_kinds, owner, root.ids)
+                tar_extractor.unpack(fd, directory, source, keep_kinds, owner, root.ids, like_cp)
 
         async with self._slots, self._root(container) as root:
-            await stream_to_thread(_archive(chunks), lambda source: work(root, source))
+            archive = chunks if like_cp else _archive(chunks)
+            await stream_to_thread(archive, lambda source: work(root, source))
 
     async def link(self, ref: str, path: str, target: str) -> None:
         """Make `path` a link to `target` in a container that is about to start.

@@ -5,8 +5,10 @@ there are two differences: the container can run meanwhile, and files called `.w
 files. In a layer, they mark deleted files.
 """
 
+import contextlib
 import errno
 import os
+import secrets
 import stat
 import tarfile
 from typing import IO, NamedTuple
@@ -92,6 +94,37 @@ class _Target(Tree):
             os.close(fd)
 
 
+class _CpTarget(_Target):
+    """A container whose program has to go on using the files."""
+
+    def _make(
+        self, parent: int, base: str, name: str, member: tarfile.TarInfo, tar: tarfile.TarFile
+    ) -> None:
+        if member.ischr() or member.isblk():
+            raise Invalid(f"cannot copy /{name}: it is a device")
+        _refuse_other_kind(parent, base, name, member)
+        member.pax_headers = {}  # which may give capabilities
+        if self._new_owner is None:
+            above = os.fstat(parent)
+            member.uid, member.gid = above.st_uid, above.st_gid
+        with contextlib.suppress(FileNotFoundError):
+            there = os.stat(base, dir_fd=parent, follow_symlinks=False)
+            if not stat.S_ISLNK(there.st_mode):
+                member.uid, member.gid, member.mode = there.st_uid, there.st_gid, there.st_mode
+        if not member.isreg():
+            super()._make(parent, base, name, member, tar)
+            return
+        member.mode &= 0o777
+        new = f".shoal-{secrets.token_hex(8)}"
+        try:
+            self._file(parent, new, member, tar)
+            os.rename(new, base, src_dir_fd=parent, dst_dir_fd=parent)
+        except BaseException:
+            with contextlib.suppress(OSError):
+                os.unlink(new, dir_fd=parent)
+            raise
+
+
 def _refuse_other_kind(parent: int, base: str, name: str, member: tarfile.TarInfo) -> None:
     try:
         there = os.stat(base, dir_fd=parent, follow_symlinks=False)
@@ -110,6 +143,7 @@ def unpack(
     keep_kinds: bool,
     owner: Owner | None,
     ids: Mapping = NO_MAPPING,
+    like_cp: bool = False,
 ) -> None:
     """Unpack the tar `source` into the directory `path` under `root`, and close `root`.
 
@@ -118,8 +152,11 @@ def unpack(
 
     `ids`: the container's id mapping, if the owners of files under `root` are ids of the machine.
     Then call this in a thread that ends afterwards, because it changes the thread's user.
+
+    With `like_cp`, a file is replaced only by a complete one, and keeps its kind, owner and mode.
+    Without `owner`, new files get the owner of their directory. The tar must have its end mark.
     """
-    target = _Target(root, path, keep_kinds, owner, ids)
+    target = (_CpTarget if like_cp else _Target)(root, path, keep_kinds, owner, ids)
     try:
         if ids.uids:
             userns.act_as_root(ids)
@@ -127,6 +164,8 @@ def unpack(
         with tar_of(source) as tar:
             for member in members(tar):
                 target.add(member, tar)
+            if like_cp and tar.fileobj.tell() < tar.offset + tarfile.BLOCKSIZE:
+                raise EOFError("its end is missing")
         target.finish()
     except (tarfile.TarError, EOFError, ValueError, OverflowError) as error:
         raise Invalid(f"the archive is damaged: {error}") from error

@@ -67,6 +67,10 @@ class PathStat(msgspec.Struct, frozen=True, kw_only=True):
     mtime_ns: int
     link_target: str = ""
 
+    @property
+    def is_directory(self) -> bool:
+        return bool(self.mode & _GO_DIRECTORY)
+
 
 def plain(path: str) -> str:
     """Return `path` as an absolute path in its simplest form. Raises Invalid.
@@ -208,6 +212,7 @@ def tar_stream(out: IO[bytes]) -> Iterator[tarfile.TarFile]:
         encoding="utf-8",
         errors="surrogateescape",
     )
+    tar.copybufsize = _CHUNK  # type: ignore[attr-defined]
     try:
         yield tar
         tar.close()
