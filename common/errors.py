@@ -92,11 +92,11 @@ class Conflict(ShoalError):
 class PortTaken(Conflict):
     """Another container, a service or another process already uses this port of the node.
 
-    The message must contain one of `WORDS`, because the scheduler searches for them in the error of
-    a task.
+    The message must contain "address already in use" or "port is already allocated", because
+    managers before release 0.5.0 search for these words.
     """
 
-    WORDS: ClassVar = ("address already in use", "port is already allocated")
+    reason = Reason.PORT_TAKEN
 
 
 class NotSupported(ShoalError):
@@ -129,6 +129,8 @@ class Locked(Unavailable):
 class NoLeader(Unavailable):
     """No leader is known, usually because too few managers can be reached."""
 
+    reason = Reason.NO_LEADER
+
     def __init__(
         self,
         # Docker's message, which clients search for, and then the remedy.
@@ -146,6 +148,8 @@ class NotLeader(Unavailable):
     `leader_address` is HOST:PORT of the leader's cluster listener, or "" if no leader is known.
     """
 
+    reason = Reason.NO_LEADER
+
     def __init__(self, message: str, leader_address: str = "") -> None:
         super().__init__(message)
         self.leader_address = leader_address
@@ -156,6 +160,8 @@ class ProposalUncertain(Unavailable):
 
     It is not known whether the write was committed.
     """
+
+    reason = Reason.NO_LEADER
 
 
 @contextlib.contextmanager

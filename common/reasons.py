@@ -24,7 +24,7 @@ class Reason(enum.StrEnum):
     NETWORK_FULL = enum.auto()
 
     # The scheduler has found no node.
-    NO_ROOM = enum.auto()  # the only reason for which an update stops a working task
+    NO_ROOM = enum.auto()  # stopping the task that this one replaces may help
     CROWDED_OUT = enum.auto()  # no room even without the task that this one replaces
     NODES_UNFIT = enum.auto()  # each node lacks something, whatever runs on it
     NO_NEIGHBOR = enum.auto()  # the nodes are unfit, or not near a required other service
@@ -80,6 +80,7 @@ class Reason(enum.StrEnum):
 DEPENDENCIES = (Reason.DEPENDENCY, Reason.DEPENDENCY_INCOMPLETE, Reason.DEPENDENCY_MISSING)
 # Why an update replaces no task yet
 UPDATE_HELD = (*DEPENDENCIES, Reason.BACKUP_HOOK, Reason.VOLUME_MOVING)
+RUN_STOPPED = (Reason.TIME_LIMIT, Reason.INTERRUPTED)
 NO_SUITABLE_NODE = (Reason.NO_ROOM, Reason.CROWDED_OUT, Reason.NODES_UNFIT, Reason.NO_NEIGHBOR)
 
 _BY_CODE = {reason.value: reason for reason in Reason}

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from common.errors import Forbidden
 from common.model.base import Model, Object
 from common.model.image import RegistryAuth
+from common.reasons import Reason
 
 ROOT_ID = "root"  # of the only `AccessRoot`
 ROOT_NAME = "Shoal access"  # common name of its certificate
@@ -88,7 +89,8 @@ class UnprovenImages(Forbidden):
     def __init__(self, caller: Caller, claims: Sequence[ImageClaim]) -> None:
         super().__init__(
             f"{caller.name} may use image {claims[0].image} only if its registry allows that; log "
-            "in, and add --with-registry-auth"
+            "in, and add --with-registry-auth",
+            reason=Reason.LOGIN_REQUIRED,
         )
         self.caller = caller
         self.claims = claims

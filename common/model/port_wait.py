@@ -1,7 +1,7 @@
 """The status of a task whose program does not listen at its routed ports yet.
 
 Without a health check, such a task stays in the state STARTING. After `LIMIT_S`, its node reports
-the message `OVERDUE`, and updates and deployments give up. The task is not stopped for that, so a
+`Reason.NOT_LISTENING`, and updates and deployments give up. The task is not stopped for that, so a
 slower program still gets requests in the end.
 """
 

@@ -20,6 +20,7 @@ from yarl import URL
 from common import errors
 from common.crypto.tls import MANAGER, Identity, peer_identity
 from common.errors import Forbidden, NotFound, ShoalError, Unavailable, describe
+from common.reasons import Reason
 from common.wire.frames import FrameSender
 from common.wire.message_stream import StreamClosed
 
@@ -339,7 +340,10 @@ def _socket(address: Any) -> socket.socket:
 def unreachable(address: str, error: Exception) -> ShoalError:
     """Return the error to show to users after a failed connection to `address`."""
     if isinstance(error, TimeoutError):
-        return Unavailable(f"{address} does not answer in time; is it reachable from this machine?")
+        return Unavailable(
+            f"{address} does not answer in time; is it reachable from this machine?",
+            reason=Reason.PEER_TIMEOUT,
+        )
     trouble = error.__cause__ if isinstance(error.__cause__, ssl.SSLError) else error
     if isinstance(error, aiohttp.ClientConnectorCertificateError):
         trouble = error.certificate_error

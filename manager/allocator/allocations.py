@@ -64,19 +64,21 @@ class Blocked(Exception):
     """An object, such as a service or a task, cannot get its addresses or ports now.
 
     `cause` says what is missing. When this changes, try again. `reason` is a text for the user.
+    `full_network` is the name of the network that has no free address, if any.
     """
 
-    def __init__(self, cause: Hashable, reason: str) -> None:
+    def __init__(self, cause: Hashable, reason: str, full_network: str = "") -> None:
         super().__init__(reason)
         self.cause = cause
         self.reason = reason
+        self.full_network = full_network
 
 
 class NetworkFull(Blocked):
     """A network has no free IPv4 address."""
 
     def __init__(self, network: Network, reason: str) -> None:
-        super().__init__(("network", network.id), reason)
+        super().__init__(("network", network.id), reason, network.spec.name)
         self.network = network
 
 
@@ -364,7 +366,9 @@ class AllocationState:
                 raise Blocked(cause, str(error)) from error
             if address is None:
                 why = f"no free address in network {network.spec.name}: {addresses.usage} in use"
-                raise NetworkFull(network, why) if addresses is families[0] else Blocked(cause, why)
+                if addresses is families[0]:
+                    raise NetworkFull(network, why)
+                raise Blocked(cause, why, network.spec.name)
             found.append(address)
         return tuple(found)
 

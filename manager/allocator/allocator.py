@@ -32,6 +32,7 @@ from common.model.network import Network
 from common.model.node import Node, NodeStatus
 from common.model.service import Endpoint, Service
 from common.model.task import Task, TaskState
+from common.reasons import Cause, Reason
 from manager.allocator.allocations import (
     INDEXES,
     PENDING_MESSAGE,
@@ -85,7 +86,8 @@ class Allocator:
         # Tasks that have got their addresses. These changes are not written to the store yet.
         self._served: list[Task] = []
         self._room = 1  # number of tasks in `_served` that fit into the current transaction
-        self._reasons: dict[str, str] = {}  # service id -> why its endpoint is not ready
+        # service id -> why its endpoint is not ready, and the full network
+        self._reasons: dict[str, tuple[str, str]] = {}
         self._cannot_grow: dict[str, str] = {}  # id of a full network -> why it gets no subnet
         self._unplaced: dict[str, set[str]] = {}  # such tasks, by the id of their service
         # Numbers of the subnets that new nodes should not get; None: not calculated yet.
@@ -308,7 +310,7 @@ class Allocator:
                 endpoint = self._growing(tx, self._books.allocate_endpoint, service)
             except Blocked as blocked:
                 self._pending.add((Service, service.id), blocked.cause)
-                self._reasons[service.id] = blocked.reason
+                self._reasons[service.id] = blocked.reason, blocked.full_network
                 # Wake the service's tasks, so that their status shows why they wait
                 self._wake(("service", service.id))
                 return
@@ -344,13 +346,15 @@ class Allocator:
             attachments = self._growing(tx, self._books.attach, task)
         except Blocked as blocked:
             self._pending.add((Task, task.id), blocked.cause)
-            _show_reason(tx, task, blocked.reason, now)
+            _show_reason(tx, task, blocked, now)
             return
         status = replace(
             task.status,
             state=TaskState.PENDING,
             message=PENDING_MESSAGE,
             err="",
+            reason_code="",
+            reason_subject="",
             timestamp=now,
         )
         ports = service.endpoint.ports if service is not None else ()
@@ -403,7 +407,8 @@ class Allocator:
             else:
                 self._wake_network(network)
                 return
-        raise Blocked(full.cause, f"{full}, and it cannot grow: {self._cannot_grow[network.id]}")
+        text = f"{full}, and it cannot grow: {self._cannot_grow[network.id]}"
+        raise Blocked(full.cause, text, full.full_network)
 
     def _ready_service(self, tx: Tx, task: Task) -> Service | None:
         """Return the service of `task`, or None. If it lacks ports or VIPs, assign them first.
@@ -417,7 +422,7 @@ class Allocator:
             self._allocate_service(tx, service)
             service = tx.get(Service, service.id)
         if service is not None and service.id in self._reasons:
-            raise Blocked(("service", service.id), self._reasons[service.id])
+            raise Blocked(("service", service.id), *self._reasons[service.id])
         return service
 
 
@@ -450,8 +455,10 @@ def _wants_addresses(task: Task) -> bool:
     return new and task.desired_state.to_run
 
 
-def _show_reason(tx: Tx, task: Task, reason: str, now: dt.datetime) -> None:
+def _show_reason(tx: Tx, task: Task, blocked: Blocked, now: dt.datetime) -> None:
     """Write the reason why `task` waits into its status, unless it is already there."""
-    if task.status.err != reason:
-        status = replace(task.status, message=WAITING_MESSAGE, err=reason, timestamp=now)
+    if task.status.err != blocked.reason:
+        code = Reason.NETWORK_FULL if blocked.full_network else Reason.OTHER
+        status = task.status.with_cause(Cause(code, blocked.reason, blocked.full_network))
+        status = replace(status, message=WAITING_MESSAGE, timestamp=now)
         tx.put(replace(task, status=status))

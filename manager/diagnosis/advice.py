@@ -4,9 +4,10 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from common.model.node import GONE, Node
+from common.model.node import Node
 from common.model.remedy import OR, Words, command, joined, program
 from common.model.service import Service
+from common.reasons import Reason
 from manager.specs import defaults, extensions
 from manager.specs.local_volumes import has_local_data
 from manager.volume_rules.nodes import name_of
@@ -48,7 +49,7 @@ def update(service: Service, *flags: object) -> Words:
 
 def start(node: Node) -> Words:
     """Return the way to get a node back that is down."""
-    if node.status.message == GONE:
+    if node.status.reason is Reason.NODE_LEFT:
         return f"let {name_of(node)} join again"
     if node.status.reached_by:
         return (

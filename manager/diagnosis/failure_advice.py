@@ -1,44 +1,35 @@
-"""Says what to do about a task that has ended, although its service should run.
-
-Only its node knows the cause, and reports it as a text. That text is read only where the product
-has written it: after "task: ", it ends with what the container has printed.
-"""
+"""Says what to do about a task that has ended, although its service should run."""
 
 import re
 
-from common.docker.image_reference import SHARED_LOST
-from common.errors import PortTaken
 from common.model.remedy import OR, Words, command, program
 from common.model.routes import is_proxy
 from common.model.service import Service
 from common.model.task import SECOND, Task, TaskState
+from common.reasons import Reason
 from manager.diagnosis.advice import update
 from manager.diagnosis.placement_advice import other_ports
 from manager.scheduler.task_demand import demand
 
 _MIB = 1 << 20
-_OUT_OF_MEMORY = re.compile(r"task: (non-zero exit \(\d+\)|container failed): out of memory")
-_NO_IMAGE = re.compile(
-    "no such image|manifest unknown|not found.*(image|manifest)|(image|manifest).*not found"
-)
 
 
 def ways_out(service: Service, task: Task, node: str) -> tuple[Words, ...]:
     """Return the ways to prevent the end that `task` had on the node named `node`."""
-    error = task.status.err
+    reason = task.status.reason
     tail = command("service", "logs", "--tail", 50, service.spec.name)
     logs = "see what the containers print: " + tail
     if task.status.state is TaskState.COMPLETE:
         return ("keep its command in the foreground; what should run only once is a job", logs)
-    if _OUT_OF_MEMORY.match(error):
+    if reason is Reason.OUT_OF_MEMORY:
         return (_more_memory(service, task, node),)
-    if error.startswith("task: unhealthy"):
+    if reason is Reason.UNHEALTHY:
         container = task.spec.container_spec
         check = container.healthcheck if container is not None else None
         seconds = max(2 * check.start_period // SECOND if check is not None else 0, 60)
         longer = update(service, "--health-start-period", f"{seconds}s")
         return logs, "give them more time to start: " + longer
-    if error.startswith("task: ") and 'exec: "' not in error:
+    if reason is Reason.CRASHED:
         return (logs,)
     return _not_started(service, task, node)
 
@@ -54,34 +45,33 @@ def _more_memory(service: Service, task: Task, node: str) -> Words:
 
 def _not_started(service: Service, task: Task, node: str) -> tuple[Words, ...]:
     """Return the ways out if the node could not pull the image, or start the container."""
-    error, container = task.status.err.lower(), task.spec.container_spec
-    if container is not None and container.image:  # a name may contain any of the words below
-        error = error.replace(container.image.lower().partition("@")[0], "")
-    if 'exec: "' in error:
+    reason = task.status.reason
+    if reason is Reason.BAD_COMMAND:
         return ("correct the command, or make its file executable in the image",)
-    if any(words in error for words in PortTaken.WORDS):
+    if reason is Reason.PORT_TAKEN:
         ports = set(demand(task).ports)
-        named = {port for port in ports if re.search(rf"\b{port[1]}\b", error)} or ports
+        # matches text: the port's number, whatever the words around it
+        named = {port for port in ports if re.search(rf"\b{port[1]}\b", task.status.err)} or ports
         other = (other_ports(service, task, named),) if named and not is_proxy(task) else ()
         find = program("ss", "-tulpn")
         return f"stop the program that has the port on {node}; to find it: " + find, *other
-    if "has no program haproxy" in error:
+    if reason is Reason.HAPROXY_MISSING:
         image = update(service, "--image", "haproxy:lts")
         install = program("apt", "install", "haproxy")
         return f"run on {node}: " + install, "use an image on all nodes: " + image
-    if "bind source path" in error:
+    if reason is Reason.BIND_SOURCE_MISSING:
         return (f"put the directory on {node}, with its files if another node has them",)
-    if SHARED_LOST in error:
+    if reason is Reason.SHARED_IMAGE_LOST:
         return (
             "start a manager that has the image" + OR + "deploy again, or share the image again",
         )
-    if "cannot reach registry" in error:
+    if reason is Reason.REGISTRY_UNREACHABLE:
         return (f"check the image's name, and whether {node} can reach its registry",)
     image = "correct the image's name or tag: " + update(service, "--image", "IMAGE")
-    if re.search("unauthorized|authentication|access.*denied|denied: ", error):
+    if reason is Reason.REGISTRY_DENIED:
         # Registries also answer like this for a repository that does not exist.
         return "log in to the registry, then: " + update(service, "--with-registry-auth"), image
-    if _NO_IMAGE.search(error):
+    if reason is Reason.IMAGE_MISSING:
         return (image,)
     return (
         f"correct what the error names; {node} logs more: " + program("journalctl", "-u", "shoald"),

@@ -9,13 +9,13 @@ import shlex
 from collections import Counter, deque
 from collections.abc import Iterator, Sequence
 
-from common import volume_wait
-from common.model import extension_labels, port_wait, route_label
+from common.model import extension_labels, route_label
 from common.model.network import Network
 from common.model.node import Node, NodeState
 from common.model.remedy import OR, Words, command, joined
 from common.model.service import Service
 from common.model.task import Task, TaskState
+from common.reasons import Reason
 from manager.control.chunked import by_age
 from manager.diagnosis import failure_advice, placement_advice
 from manager.diagnosis.advice import Advice, counted, fewer, listed, start, update
@@ -78,7 +78,7 @@ def _causes(survey: Survey, service: Service, tasks: Sequence[Task]) -> Iterator
     yield from _on_lost_nodes(view, service, tasks)
     if (ended := last_ended(view, service, tasks)) is not None:
         yield after_end(view, service, tasks, ended)
-    if closed := [task for task in waiting if task.status.message == port_wait.OVERDUE]:
+    if closed := [task for task in waiting if task.status.reason is Reason.NOT_LISTENING]:
         said = f"{closed[0].status.err} ({counted(len(closed), 'task')})"
         yield Advice((said,), _LISTEN)
     coming = [task for task in waiting if task.status.state.has_node or not task.status.err]
@@ -90,7 +90,7 @@ def _causes(survey: Survey, service: Service, tasks: Sequence[Task]) -> Iterator
 
 def _before_node(survey: Survey, service: Service, tasks: Sequence[Task]) -> Advice:
     task, move = tasks[0], service.volume_move
-    if move is not None and task.status.err == move.waiting_reason:
+    if move is not None and task.status.reason is Reason.VOLUME_MOVING:
         if move.error:
             return Advice((), (remedy_for_delay(survey.view, changes.read(move)),))
         follow = command("volume", "wait", move.volumes[0])
@@ -144,7 +144,7 @@ def _is_stuck(view: View, service: Service) -> bool:
     ):
         return True
     return last_ended(view, service, tasks) is not None or any(
-        task.status.message == port_wait.OVERDUE or not task.status.state.has_node
+        task.status.reason is Reason.NOT_LISTENING or not task.status.state.has_node
         for task in tasks
         if waits(task) and task.status.err and not task.waits_for
     )
@@ -157,7 +157,7 @@ def _without_addresses(view: View, service: Service, tasks: Sequence[Task]) -> A
     networks = [(wish, network) for wish in wishes if (network := view.get(Network, wish.target))]
     for wish, network in networks:
         name = network.spec.name
-        if network.allocation_error or f"network {name}:" in task.status.err:
+        if network.allocation_error or task.status.subject == name:
             new = f"{name}-2"
             aliases = "".join(f",alias={alias}" for alias in wish.aliases)
             added = f"name={new}{aliases}" if aliases else new
@@ -278,11 +278,11 @@ def _step(view: View, task: Task) -> str:
     if node is None or not state.has_node:
         return state.value
     where = f"on {name_of(node)}"
-    if task.status.message == volume_wait.MESSAGE:
+    if task.status.reason is Reason.VOLUME_IN_USE:
         return f"{where}: {task.status.err}"
     if state is TaskState.PREPARING:
         return f"preparing {where}: the image is pulled, and the container created"
-    if task.status.message == port_wait.WAITING:
+    if task.status.reason is Reason.AWAITING_PORT:
         ports = listed(map(str, sorted(route_label.ports(task.service_annotations.labels))))
         return f"starting {where}: it counts as running when its program listens at port {ports}"
     if state is TaskState.STARTING:

@@ -7,6 +7,7 @@ from common.model.remedy import OR, command, program
 from common.model.service import Service
 from common.model.task import Task
 from common.model.volume_outcome import VolumeOutcome
+from common.reasons import Reason
 from manager.diagnosis.problems import Problem
 from manager.diagnosis.volume_change_advice import remedy_for_delay
 from manager.local_volumes import changes, outcomes
@@ -20,7 +21,7 @@ def volume_change_problems(view: View) -> Iterator[Problem]:
         if (stored := service.volume_move) is None:
             continue
         tasks = view.find(Task, service_id=service.id)
-        if not any(task.status.err == stored.waiting_reason for task in tasks):
+        if not any(task.status.reason is Reason.VOLUME_MOVING for task in tasks):
             yield _running(view, service, changes.read(stored))
 
 

@@ -6,12 +6,13 @@ from common.disk.reserve import DISK_FULL, MANAGER_PAUSED
 from common.errors import Conflict
 from common.model import extension_labels
 from common.model.caller import restricted_caller
-from common.model.node import GONE, Availability, Node, NodeState
+from common.model.node import Availability, Node, NodeState
 from common.model.remedy import OR, Remedy, Words, command, joined
 from common.model.service import Service
 from common.model.task import Task, TaskSpec
 from common.model.volume import VolumeCopy, is_path
 from common.protocol.local_volumes import LocalVolume
+from common.reasons import Reason
 from manager.diagnosis.advice import start, update
 from manager.specs import constraint, extensions, local_volumes
 from manager.specs.backup_names import backup_name
@@ -33,17 +34,19 @@ def waiting(view: View, service: Service, task: Task) -> Finding | None:
     """Return why `task` gets no node, if that has to do with the files of its volumes."""
     if task.status.state.has_node or task.waits_for or not task.status.err:
         return None
-    if service.volume_move is not None and task.status.err == service.volume_move.waiting_reason:
+    if service.volume_move is not None and task.status.reason is Reason.VOLUME_MOVING:
         return None
     for other, volume in homes.second_writer(view, service, task).values():
-        if (reason := homes.second_writer_reason(other, volume)) in task.status.err:
+        if task.status.subject == volume and task.status.reason is not Reason.VOLUME_HOME:
+            reason = homes.second_writer_reason(other, volume)
             return Finding(reason, hazards.allow_twin(service, other))
     found = homes.locate_all(view, service, task.slot, task.spec)
     known = [location for location in found if location.node_id]
     text = homes.waiting_reason(view, found, task.spec) or task.status.err
     for record, is_bound in sharing.tracked(view, service, task.slot, task.spec):
         # Its loss keeps the task from a node, or has to be dealt with before another choice.
-        is_cause = f"volume {record.id} is gone from" in task.status.err
+        home = record.on(record.home)
+        is_cause = task.status.subject == record.id and home is not None and home.is_lost
         if not is_bound and (is_cause or any(location.copies for location in found)):
             at = homes.locate(view, service, task.slot, record, task.spec)
             found += [at] if at is not None and at.doubt else []
@@ -206,7 +209,7 @@ def _reach_home(view: View, service: Service, known: list[Location]) -> Words:
         return start(node)  # the files are in use, so every other way would lose writes
     others = [copy for copy in records.existing(record) if nodes.is_ready(view, copy.node_id)]
     again = nodes.successor(view, known[0].node_id, home)
-    has_left = node is None or node.status.message == GONE
+    has_left = node is None or node.status.reason is Reason.NODE_LEFT
     ways: list[Words] = [f"let {home} join again with its disk" if has_left else f"start {home}"]
     # Directories, and the volumes of release 0.3.0, have no marks that would show it.
     if again is not None and (record.is_path or any(c.node_id == again.id for c in others)):

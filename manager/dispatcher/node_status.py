@@ -10,6 +10,7 @@ from common.model.network import INGRESS
 from common.model.node import GONE, Node, NodeState, NodeStatus, Role
 from common.model.task import Task, TaskState, TaskStatus
 from common.protocol.dispatcher import Hello, Manager
+from common.reasons import Reason
 from manager.dispatcher.requests import attachments
 from manager.orchestrator.node_return import keep_tasks
 from manager.store.store import Tx, View
@@ -119,7 +120,13 @@ def gone(tx: Tx, node_id: str) -> None:
     """Record that a node which is down has left for good, so that the others refuse its packets."""
     node = tx.get(Node, node_id)
     if node is not None and node.status.state is NodeState.DOWN:
-        status = replace(node.status, message=GONE, awaited_until=None, reached_by="")
+        status = replace(
+            node.status,
+            message=GONE,
+            reason_code=Reason.NODE_LEFT.value,
+            awaited_until=None,
+            reached_by="",
+        )
         tx.put(replace(node, status=status))
 
 

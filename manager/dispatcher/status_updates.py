@@ -14,11 +14,11 @@ from itertools import islice
 
 import msgspec
 
-from common import volume_wait
 from common.model.task import Task, TaskState, TaskStatus
 from common.protocol import validate
 from common.protocol.dispatcher import StatusReport
 from common.protocol.timing import GATHER_S
+from common.reasons import RUN_STOPPED, Cause, Reason
 from common.waiting import at_most
 from manager.store.store import Store, Tx
 
@@ -49,11 +49,13 @@ def write(tx: Tx, statuses: Mapping[str, TaskStatus], node_of: Mapping[str, str]
             return list(statuses)[count:]
         task = tx.get(Task, id)
         if task is not None and task.node_id == node_of[id] and newer(task.status, status):
-            waited = task.status.message == volume_wait.MESSAGE
-            if status.state is TaskState.SHUTDOWN and not status.err and not waited:
+            old = task.status
+            has_error = old.err and old.reason is not Reason.VOLUME_IN_USE
+            if status.state is TaskState.SHUTDOWN and not status.err and has_error:
                 # Only a manager knows why the task had to stop, so keep the reason that the manager
                 # stored.
-                status = msgspec.structs.replace(status, err=task.status.err)
+                reason = old.reason if old.reason in RUN_STOPPED else Reason.OTHER
+                status = status.with_cause(Cause(reason, old.err))
             tx.put(msgspec.structs.replace(task, status=status))
     return []
 

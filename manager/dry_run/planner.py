@@ -51,6 +51,7 @@ class Step(Model, frozen=True, kw_only=True):
     from_node: str = msgspec.field(default_factory=str)
     to_node: str = msgspec.field(default_factory=str)
     reason: str = ""
+    reason_code: str = ""  # of a task that waits
     leaves_volumes: tuple[str, ...] = ()  # local volumes whose files the new task will not have
 
 
@@ -214,7 +215,8 @@ def _step(before: View, after: View, old: Task | None, new: Task | None) -> Step
     here, there = _host(before, old) if old is not None and runs else "", _host(after, new)
     if not placed:
         waits = f"it waits for service {new.waits_for}" if new.waits_for else "it is not placed"
-        return _made("wait", new, here, "", new.status.err or waits)
+        step = _made("wait", new, here, "", new.status.err or waits)
+        return msgspec.structs.replace(step, reason_code=new.status.reason.value)
     if old is None or not runs:
         return _with_volumes(before, after, None, new, _made("create", new, "", there))
     action = "replace" if old.node_id == new.node_id else "move"

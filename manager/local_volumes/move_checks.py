@@ -12,6 +12,7 @@ from common.model.node import Node
 from common.model.service import Service
 from common.model.volume import ClusterVolume
 from common.protocol.local_volumes import LocalVolume
+from common.reasons import DEPENDENCIES, NO_SUITABLE_NODE, Reason
 from manager.dry_run.planner import Planner
 from manager.local_volumes import move_plan, stored_changes
 from manager.local_volumes.changes import Change, Move
@@ -52,12 +53,13 @@ async def check_place(
         for step in (await planner.plan(write)).steps if services else ():
             if step.service not in names:
                 continue
-            if step.action == "wait" and step.reason.startswith("no suitable node"):
+            if step.reason_code in NO_SUITABLE_NODE:
+                # matches text: only to shorten it, as the volumes are not there yet
                 reason = step.reason.rpartition(f"; {name_of(new)} has its")[0] or step.reason
                 raise Conflict(f"service {step.service} cannot run on {name_of(new)}: {reason}")
             # A restore goes ahead, because the dependency may be the next one to be restored.
             is_stopped = step.action == "wait" and step.from_node and isinstance(change, Move)
-            if is_stopped and step.reason.startswith("waits for service"):
+            if is_stopped and step.reason_code in (*DEPENDENCIES, Reason.SECOND_WRITER):
                 raise Conflict(
                     f"service {step.service} would not start again: a new task {step.reason}. "
                     f"Correct that first, or stop it: shoal service scale {step.service}=0"

@@ -19,6 +19,7 @@ from common.generic_resources import GenericResource
 from common.model.node import Availability, Node
 from common.model.service import Service
 from common.model.task import Resources, Task, TaskState
+from common.reasons import Cause, Reason
 from manager.control.chunked import by_age, for_each_in_chunks, sorted_by_age
 from manager.orchestrator.reconcile_state import is_active, node_is_down
 from manager.orchestrator.update import is_paused, is_under_way
@@ -135,7 +136,7 @@ class ConstraintEnforcer:
                 if tx.is_full:
                     self._nodes[node_id] = None
                     break
-                status = replace(task.status, err=REASON)
+                status = task.status.with_cause(Cause(Reason.OTHER, REASON))
                 tx.put(replace(task, desired_state=TaskState.SHUTDOWN, status=status))
 
 

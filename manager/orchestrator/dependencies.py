@@ -31,6 +31,7 @@ from common.model.base import Version
 from common.model.node import Availability, Node
 from common.model.service import Service, ServiceSpec
 from common.model.task import Task, TaskState
+from common.reasons import NO_CAUSE, Cause, Reason
 from manager.control.chunked import by_age
 from manager.orchestrator import absent_nodes, time_limit, update
 from manager.orchestrator.reconcile_state import (
@@ -57,9 +58,18 @@ class Waits:
     tasks: str = ""
     update: str = ""
     holds_spec: bool = False  # True: new tasks get the spec from before the update
+    tasks_reason: Reason = Reason.NONE
+    update_reason: Reason = Reason.NONE
 
 
 NOTHING = Waits()
+# Of several reasons, the first of these counts.
+_PRECEDENCE = (
+    Reason.BACKUP_HOOK,
+    Reason.DEPENDENCY_MISSING,
+    Reason.DEPENDENCY_INCOMPLETE,
+    Reason.DEPENDENCY,
+)
 _MOST_NAMES = 12  # of a cycle, in its error message
 
 
@@ -77,36 +87,41 @@ def waits(view: View, service: Service) -> Waits:
     move = service.volume_move
     # If only one slot moves, the scheduler holds back its task.
     if move is not None and move.holds_tasks and not move.is_of_one_slot:
-        return Waits(move.waiting_reason, move.waiting_reason)
+        text, code = move.waiting_reason, Reason.VOLUME_MOVING
+        return Waits(text, text, tasks_reason=code, update_reason=code)
     tasks, updates, holds_spec = [], [], False
     wishes = extensions.parse_stored(service.spec)
     if wishes.backup_of and wishes.before_backup and not is_prepared(service):
         run = service.prepared_run
         why = f": {run.error}" if run is not None and run.error else ""
-        tasks.append(f"the command that runs before the backup, in service {wishes.backup_of}{why}")
+        text = f"the command that runs before the backup, in service {wishes.backup_of}{why}"
+        tasks.append(Cause(Reason.BACKUP_HOOK, text))
     for dep in wishes.depends_on:
         found = _find(view, service.spec, dep.name)
         if found is None:
-            tasks.append(f"service {dep.name}, which does not exist")
+            text = f"service {dep.name}, which does not exist"
+            tasks.append(Cause(Reason.DEPENDENCY_MISSING, text))
         elif not _is_met(view, found, dep):
-            reason = f"service {dep.name} ({dep.condition})"
+            text = f"service {dep.name} ({dep.condition})"
             if dep.condition != "completed":
-                tasks.append(reason)
+                tasks.append(Cause(Reason.DEPENDENCY, text))
             elif _has_passed(view, service, found):
                 continue
             elif _has_way_back(view, service):
-                updates.append(reason)
+                updates.append(Cause(Reason.DEPENDENCY_INCOMPLETE, text))
                 holds_spec = True
             else:
-                tasks.append(reason)
+                tasks.append(Cause(Reason.DEPENDENCY_INCOMPLETE, text))
         elif not _is_up_to_date(view, found):
             # First tasks that are still waiting should not start on what is being replaced.
             own = view.find(Task, service_id=service.id)
             is_new = bool(own) and all(task.waits_for for task in own)
-            (tasks if is_new else updates).append(f"the update of service {dep.name}")
+            text = f"the update of service {dep.name}"
+            (tasks if is_new else updates).append(Cause(Reason.DEPENDENCY, text))
     if not tasks and not updates:
         return NOTHING
-    return Waits(_text(tasks), _text([*tasks, *updates]), holds_spec)
+    of_tasks, of_update = _combine(tasks), _combine([*tasks, *updates])
+    return Waits(of_tasks.text, of_update.text, holds_spec, of_tasks.reason, of_update.reason)
 
 
 def blockers(view: View, service: Service) -> list[Service]:
@@ -263,9 +278,11 @@ def _find(view: View, spec: ServiceSpec, name: str) -> Service | None:
     return None
 
 
-def _text(reasons: Iterable[str]) -> str:
-    joined = ", ".join(reasons)
-    return f"waits for {joined}" if joined else ""
+def _combine(causes: list[Cause]) -> Cause:
+    if not causes:
+        return NO_CAUSE
+    reason = min((cause.reason for cause in causes), key=_PRECEDENCE.index)
+    return Cause(reason, "waits for " + ", ".join(cause.text for cause in causes))
 
 
 def _is_met(view: View, service: Service, dep: Dependency) -> bool:

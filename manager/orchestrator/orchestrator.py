@@ -20,12 +20,12 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from common.ids import Ids
-from common.model import port_wait
 from common.model.base import ZERO_TIME
 from common.model.cluster import Cluster
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
+from common.reasons import Cause, Reason
 from manager.control.chunked import STEP, for_each_in_chunks, sorted_by_age
 from manager.control.loop import PlaceTasks, leave_to_scheduler
 from manager.orchestrator import absent_nodes, dependencies, handover, lost_paths, restart, update
@@ -223,6 +223,7 @@ class Orchestrator:
             self._wake[service.id] = wake_at
 
     def _context(self, view: View, service: Service, now: dt.datetime) -> ServiceContext:
+        waits = dependencies.waits(view, service)
         context = ServiceContext(
             service=service,
             node=functools.cache(lambda id: view.get(Node, id)),
@@ -230,8 +231,8 @@ class Orchestrator:
             new_id=self._ids.new,
             log_driver=default_log_driver(next(iter(view.find(Cluster)), None)),
             ran=self._ran.get(service.id, {}),
-            waits_for=(waits := dependencies.waits(view, service)).tasks,
-            update_waits_for=waits.update,
+            waits_for=Cause(waits.tasks_reason, waits.tasks),
+            update_waits_for=Cause(waits.update_reason, waits.update),
         )
         return _with_earlier_spec(context, view, is_held=waits.holds_spec)
 
@@ -336,7 +337,7 @@ class Orchestrator:
         old = event.old
         if isinstance(old, Task) and event.action == "update":
             state, before = task.status.state, old.status.state
-            is_overdue = task.status.message == port_wait.OVERDUE != old.status.message
+            is_overdue = task.status.reason is Reason.NOT_LISTENING is not old.status.reason
             if is_overdue or (task.leaving and not old.leaving):
                 self._dirty[task.service_id] = None
                 self._note(task)
@@ -370,7 +371,8 @@ def _lets_old_stop(old: Task, task: Task) -> bool:
     if task.desired_state is not TaskState.READY:
         return False
     if not task.status.state.has_node:
-        return task.status.err not in ("", old.status.err)
+        has_changed = task.status.err != old.status.err or task.status.reason != old.status.reason
+        return bool(task.status.err) and has_changed
     return task.status.state is TaskState.READY and old.status.state is not TaskState.READY
 
 
@@ -448,9 +450,9 @@ def _release(context: ServiceContext, task_plan: TaskPlan) -> None:
     Otherwise, update the reason that the tasks show.
     """
     for task in task_plan.tasks():
-        if task.waits_for and task.waits_for != context.waits_for and is_active(task):
-            status = replace(task.status, err=context.waits_for, timestamp=context.now)
-            changed = replace(task, waits_for=context.waits_for, status=status)
+        if task.waits_for and task.waits_for != context.waits_for.text and is_active(task):
+            status = replace(task.status.with_cause(context.waits_for), timestamp=context.now)
+            changed = replace(task, waits_for=context.waits_for.text, status=status)
             if not context.waits_for and update.is_under_way(context.service):
                 # The time that the update gives the task to start begins only now.
                 start = max(task.start_after or context.now, context.now)

@@ -16,6 +16,7 @@ from common.model.extension_labels import LOSS_GRACE
 from common.model.node import Availability, Node, NodeState
 from common.model.service import Service
 from common.model.task import LogDriver, Task, TaskState, TaskStatus
+from common.reasons import NO_CAUSE, Cause
 from manager.allocator.allocations import PENDING_MESSAGE, needs_no_allocation
 from manager.control.chunked import by_age
 from manager.routes.proxy_service import is_proxy
@@ -33,8 +34,8 @@ _ENDED = (TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED)
 class ServiceContext:
     """A service, and the data from which its tasks are planned at the time `now`.
 
-    - `waits_for`: why new tasks have to wait; "" if they need not wait
-    - `update_waits_for`: why the update has to wait; "" if it need not wait
+    - `waits_for`: why new tasks have to wait; empty if they need not wait
+    - `update_waits_for`: why the update has to wait; empty if it need not wait
     - `ran`: id of an ended task -> time from its last report of the state RUNNING to its end; 0 if
       there was no such report. It has only the tasks whose end this leader has seen
     - `before`: while an update is paused or waits for a migration, the same data with the service
@@ -50,8 +51,8 @@ class ServiceContext:
     new_id: Callable[[], str]
     log_driver: LogDriver | None = None
     ran: Mapping[str, dt.timedelta] = dataclasses.field(default_factory=dict)
-    waits_for: str = ""
-    update_waits_for: str = ""
+    waits_for: Cause = NO_CAUSE
+    update_waits_for: Cause = NO_CAUSE
     before: "ServiceContext | None" = None
     is_unplaced: bool = False
     lacks_node: bool = False
@@ -312,13 +313,14 @@ def _pattern(context: ServiceContext) -> Task:
             timestamp=context.now,
             state=TaskState.PENDING if allocated else TaskState.NEW,
             message=PENDING_MESSAGE if allocated else "created",
-            err=context.waits_for,
+            err=context.waits_for.text,
+            reason_code=context.waits_for.reason.value,
         ),
         desired_state=goal(service),
         spec_version=service.spec_version,
         job_iteration=service.job_status.job_iteration if service.job_status else None,
         ports=service.endpoint.ports if allocated else defaults.host_ports(service.spec),
-        waits_for=context.waits_for,
+        waits_for=context.waits_for.text,
     )
 
 

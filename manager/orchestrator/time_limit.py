@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from common.model import extension_labels
 from common.model.base import Version
 from common.model.task import Task, TaskState
+from common.reasons import RUN_STOPPED, Cause, Reason
 from manager.orchestrator.reconcile_state import (
     ServiceContext,
     TaskPlan,
@@ -27,17 +28,17 @@ _INTERRUPTED = "the run was stopped for "
 
 def has_hit(task: Task) -> bool:
     """Whether `task` was stopped by the time limit of its run, or by `interrupted`."""
-    return not is_active(task) and task.status.err.startswith((_REASON, _INTERRUPTED))
+    return not is_active(task) and task.status.reason in RUN_STOPPED
 
 
 def is_interrupted(task: Task) -> bool:
-    return has_hit(task) and task.status.err.startswith(_INTERRUPTED)
+    return has_hit(task) and task.status.reason is Reason.INTERRUPTED
 
 
 def interrupted(tasks: Iterable[Task], cause: str) -> list[Task]:
     """Return the unfinished ones of a job's `tasks`, changed so that their runs end as failed."""
     unfinished = (task for task in tasks if is_active(task) and not task.status.state.has_ended)
-    return [_stopped(task, _INTERRUPTED + cause) for task in unfinished]
+    return [_stopped(task, Cause(Reason.INTERRUPTED, _INTERRUPTED + cause)) for task in unfinished]
 
 
 def end_of_run(context: ServiceContext, earlier: Iterable[Task] = ()) -> dt.datetime | None:
@@ -59,12 +60,12 @@ def enforce(context: ServiceContext, task_plan: TaskPlan) -> None:
         unfinished = [task for task in tasks if is_active(task) and not has_completed(task)]
         is_current = status is not None and run == status.job_iteration
         end = end_of_run(context, () if is_current else tasks) if unfinished else None
-        if reasons := [task.status.err for task in tasks if has_hit(task)]:
+        if stopped := [task.status for task in tasks if has_hit(task)]:
             # The limit may have been raised since, but a part of the run is lost.
-            _stop(task_plan, unfinished, reasons[0].partition(";")[0])
+            _stop(task_plan, unfinished, Cause(stopped[0].reason, stopped[0].err.partition(";")[0]))
         elif end is not None and end <= context.now:
             limit = context.service.spec.labels[extension_labels.TIME_LIMIT].strip()
-            _stop(task_plan, unfinished, _REASON + limit)
+            _stop(task_plan, unfinished, Cause(Reason.TIME_LIMIT, _REASON + limit))
         elif end is not None:
             task_plan.wake(end)
     for task in filter(has_hit, task_plan.tasks()):
@@ -73,13 +74,14 @@ def enforce(context: ServiceContext, task_plan: TaskPlan) -> None:
             task_plan.put(replace(task, status=failed))
 
 
-def _stop(task_plan: TaskPlan, tasks: Iterable[Task], reason: str) -> None:
+def _stop(task_plan: TaskPlan, tasks: Iterable[Task], cause: Cause) -> None:
     for task in tasks:
-        task_plan.put(_stopped(task, reason))
+        task_plan.put(_stopped(task, cause))
 
 
-def _stopped(task: Task, reason: str) -> Task:
+def _stopped(task: Task, cause: Cause) -> Task:
     status = task.status
     if not status.state.has_ended:
-        status = replace(status, err=f"{reason}; {status.err}" if status.err else reason)
+        text = f"{cause.text}; {status.err}" if status.err else cause.text
+        status = status.with_cause(Cause(cause.reason, text))
     return replace(task, desired_state=TaskState.SHUTDOWN, status=status, waits_for="")

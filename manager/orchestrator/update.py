@@ -30,11 +30,11 @@ from collections.abc import Callable, Iterable, Iterator
 from msgspec.structs import replace
 
 from common.errors import ShoalError
-from common.model import port_wait
 from common.model.network import ON_EVERY_NODE, Network
 from common.model.node import NodeState
 from common.model.service import Service, ServiceSpec, UpdateStatus
 from common.model.task import Task, TaskState
+from common.reasons import NO_CAUSE, UPDATE_HELD, Cause, Reason
 from manager.orchestrator import restart
 from manager.orchestrator.reconcile_state import (
     Key,
@@ -50,14 +50,11 @@ from manager.orchestrator.reconcile_state import (
     node_is_down,
     node_is_drained,
 )
-from manager.scheduler.scheduler import CLOSED_MESSAGE
 from manager.specs import defaults, update_order
 from manager.specs.defaults import UpdateRules
 from manager.specs.revisions import FAILED_UPDATE, restored_spec, with_revision
 from manager.specs.task_dirty import is_dirty
-from manager.specs.unfit_nodes import CROWDED_OUT, lack_something
 from manager.store.view import View
-from manager.volume_rules.homes import WAITS
 
 # A new task that is not running after this time usually counts as failed (see `_is_overdue`). The
 # time is longer if the service has a long stop grace period.
@@ -65,7 +62,6 @@ PROGRESS_LIMIT = dt.timedelta(minutes=10)
 # If a new task has no node after this time, the update's status is given the reason.
 REASON_AFTER = dt.timedelta(seconds=1)
 
-_ENDED_EARLY = "rebalancing ended early"
 _RUNNING_STATES = ("updating", "rollback_started")
 _PAUSED_STATES = ("paused", "rollback_paused")
 _ROLLBACK_STATES = ("rollback_started", "rollback_paused", "rollback_completed")
@@ -79,7 +75,7 @@ def is_under_way(service: Service) -> bool:
 def has_failed_move(service: Service) -> bool:
     """Whether the last update of `service` was a rebalancing that failed."""
     status = service.update_status
-    return status is not None and status.message.startswith(_ENDED_EARLY)
+    return status is not None and status.reason is Reason.REBALANCING_FAILED
 
 
 def is_paused(service: Service) -> bool:
@@ -105,12 +101,13 @@ def rollback_target(service: Service, spec: ServiceSpec) -> ServiceSpec:
     """Return the spec to which `service` goes back if its change to `spec` fails.
 
     This is usually the current spec. But if an update of the service is paused, waits for another
-    service to complete, or continues with `spec`, return the spec from before this update, with the
-    number of replicas in `spec`.
+    service to exist or complete, or continues with `spec`, return the spec from before this update,
+    with the number of replicas in `spec`.
     """
     status = service.update_status or UpdateStatus()
     failed = status.state == "paused" or (
-        status.state == "updating" and "(completed)" in status.message
+        status.state == "updating"
+        and status.reason in (Reason.DEPENDENCY_INCOMPLETE, Reason.DEPENDENCY_MISSING)
     )
     if service.previous_spec is None or not (failed or goes_on(service, spec)):
         return service.spec
@@ -179,13 +176,14 @@ def check_failures(
                 check(before)
             except ShoalError as error:
                 message = f"update paused due to {reason}; it cannot be rolled back: {error}"
-                return _with_status(service, state="paused", message=message)
+                return _with_status(service, "paused", Cause(Reason.TASK_FAILED, message))
             return _roll_back(context, before, reason)
         case _:
             rolling_back = _state(service) == "rollback_started"
             state = "rollback_paused" if rolling_back else "paused"
             what = "rollback" if rolling_back else "update"
-            return _with_status(service, state=state, message=f"{what} paused due to {reason}")
+            message = f"{what} paused due to {reason}"
+            return _with_status(service, state, Cause(Reason.TASK_FAILED, message))
 
 
 def parallelism(service: Service) -> int:
@@ -242,7 +240,7 @@ def advance(
     free = len(waiting) if not rules.parallelism else max(rules.parallelism - taken, 0)
     if context.update_waits_for:
         free = 0
-    waits = context.update_waits_for if waiting else ""
+    waits = context.update_waits_for if waiting else NO_CAUSE
     service = _with_wait_reason(service, waits or _without_place(context, task_plan, busy))
     for slot in sorted(waiting, key=lambda slot: _runs(context, slot))[:free]:
         _replace(context, task_plan, slot, start_first=starts_first(service))
@@ -302,13 +300,11 @@ def _is_prepared(context: ServiceContext, task: Task) -> bool:
         return TaskState.READY <= task.status.state <= TaskState.RUNNING
     if is_paused(context.service):
         return False  # a task that works does not make room for a spec that has failed
+    if task.status.state is TaskState.NEW:  # the old task may have the address that it lacks
+        return bool(task.status.err) and not task.waits_for
     # Stopping the old task does not make the home of its volumes take the new one, and gives no
     # node a plugin or a right.
-    if task.waits_for or task.status.err.startswith(WAITS):
-        return False
-    error = task.status.err
-    is_futile = lack_something(error, context.service.spec) or error.endswith(CROWDED_OUT)
-    return bool(error) and not is_futile
+    return task.status.reason in (Reason.NO_ROOM, Reason.PREDECESSOR_STOPPING)
 
 
 def _needs_update(context: ServiceContext, slot: Slot) -> bool:
@@ -406,8 +402,8 @@ def _finish(
     rolled_back = _state(service) == "rollback_started"
     return _with_status(
         service,
-        state="rollback_completed" if rolled_back else "completed",
-        message=_completed(service, rolled_back=rolled_back),
+        "rollback_completed" if rolled_back else "completed",
+        Cause(text=_completed(service, rolled_back=rolled_back)),
         completed_at=context.now,
     )
 
@@ -461,7 +457,7 @@ def _is_overdue(context: ServiceContext, slot: Slot, task: Task) -> bool:
         and _is_awaited(context, slot, task)
         and (
             _overdue_at(task, _started(context.service)) <= context.now
-            or task.status.message == port_wait.OVERDUE
+            or task.status.reason is Reason.NOT_LISTENING
         )
     )
 
@@ -499,7 +495,7 @@ def _is_awaited(context: ServiceContext, slot: Slot, task: Task) -> bool:
 
 def _gives_way(context: ServiceContext, task: Task, since: dt.datetime) -> bool:
     """Whether `task` has a place on a working node, or was stopped there after `since`."""
-    if is_unassigned(task) or task.status.message == CLOSED_MESSAGE or has_exited(task):
+    if is_unassigned(task) or task.status.reason is Reason.NEVER_PLACED or has_exited(task):
         return False
     if node_is_drained(context.node(task.node_id)):
         return False
@@ -510,7 +506,7 @@ def _reason(task: Task) -> str:
     """Return why the update failed. If `task` has ended, the text begins with Docker's words."""
     if has_exited(task):
         text = f"failure or early termination of task {task.id}"
-    elif task.status.message == port_wait.OVERDUE:
+    elif task.status.reason is Reason.NOT_LISTENING:
         text = f"task {task.id}"
     else:
         minutes = _progress_limit(task) // dt.timedelta(minutes=1)
@@ -530,6 +526,7 @@ def _roll_back(context: ServiceContext, before: ServiceSpec, reason: str) -> Ser
             state="rollback_started",
             started_at=context.now,
             message=f"update rolled back due to {reason}",
+            reason_code=Reason.TASK_FAILED.value,
         ),
     )
 
@@ -566,14 +563,14 @@ def _end_rebalancing(context: ServiceContext, task_plan: TaskPlan, reason: str) 
             task_plan.put(replace(task, leaving=False))
     return _with_status(
         context.service,
-        state="completed",
-        message=f"{_ENDED_EARLY} due to {reason}",
+        "completed",
+        Cause(Reason.REBALANCING_FAILED, f"rebalancing ended early due to {reason}"),
         completed_at=context.now,
     )
 
 
-def _without_place(context: ServiceContext, task_plan: TaskPlan, busy: Iterable[Slot]) -> str:
-    """Return why a new task of the update has no node, or "" if no reason is known.
+def _without_place(context: ServiceContext, task_plan: TaskPlan, busy: Iterable[Slot]) -> Cause:
+    """Return why a new task of the update has no node, if that is known.
 
     If the scheduler may still be searching for a node, another pass is requested.
     """
@@ -582,35 +579,34 @@ def _without_place(context: ServiceContext, task_plan: TaskPlan, busy: Iterable[
             if not is_unassigned(task):
                 continue
             if task.status.err:
-                return f"waits for task {context.service.spec.name}.{slot.key}: {task.status.err}"
+                text = f"waits for task {context.service.spec.name}.{slot.key}: {task.status.err}"
+                return Cause(Reason.TASK_UNPLACED, text)
             task_plan.wake(context.now + REASON_AFTER)
-    return ""
+    return NO_CAUSE
 
 
-def _with_wait_reason(service: Service, waits: str) -> Service:
+def _with_wait_reason(service: Service, waits: Cause) -> Service:
     """Return `service` with `waits`, the reason why its update has to wait, in the status message.
 
-    If `waits` is "", an old reason is removed from the message.
+    If `waits` is empty, an old reason is removed from the message.
     """
     status = service.update_status or UpdateStatus()
     what = "rollback" if _state(service) == "rollback_started" else "update"
     if waits:
-        message = f"{what} {waits}"
-    elif status.message.startswith(f"{what} waits for "):
+        message = f"{what} {waits.text}"
+    elif status.reason in (*UPDATE_HELD, Reason.TASK_UNPLACED):
         message = f"{what} in progress"
     else:
         return service
-    return replace(service, update_status=replace(status, message=message))
+    return _with_status(service, status.state, Cause(waits.reason, message))
 
 
 def _with_status(
-    service: Service, *, state: str, message: str, completed_at: dt.datetime | None = None
+    service: Service, state: str, cause: Cause, *, completed_at: dt.datetime | None = None
 ) -> Service:
     status = service.update_status or UpdateStatus()
-    return replace(
-        service,
-        update_status=replace(status, state=state, message=message, completed_at=completed_at),
-    )
+    status = replace(status, message=cause.text, reason_code=cause.reason.value)
+    return replace(service, update_status=replace(status, state=state, completed_at=completed_at))
 
 
 def _rules(service: Service) -> UpdateRules:

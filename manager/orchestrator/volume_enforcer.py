@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from common.model.node import Availability
 from common.model.task import TaskState
 from common.model.volume import ClusterVolume
+from common.reasons import Cause, Reason
 from manager.orchestrator.reconcile_state import is_active
 from manager.specs.cluster_volumes import users
 from manager.store.store import Event, Tx, View
@@ -56,6 +57,7 @@ class VolumeEnforcer:
                     if tx.is_full:
                         return
                     if is_active(task):
-                        status = replace(task.status, err=f"volume {volume.name} is drained")
+                        text = f"volume {volume.name} is drained"
+                        status = task.status.with_cause(Cause(Reason.OTHER, text))
                         tx.put(replace(task, desired_state=TaskState.SHUTDOWN, status=status))
             del self._drained[id]

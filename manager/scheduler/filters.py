@@ -15,9 +15,10 @@ from common.errors import Invalid
 from common.model import project_mounts, routes
 from common.model.node import Node
 from common.model.task import Platform, Task
+from common.reasons import Cause, Reason
 from common.releases import is_older
 from manager.scheduler.affinity import Rule, zone_of
-from manager.scheduler.lacking_resources import lacking
+from manager.scheduler.lacking_resources import exceeds, lacking
 from manager.scheduler.nodeinfo import NodeInfo
 from manager.scheduler.nodeset import NodeSet, is_ready, takes_proxy
 from manager.scheduler.task_demand import TaskResources
@@ -25,7 +26,6 @@ from manager.specs import constraint
 from manager.specs.cluster_volumes import mounts
 from manager.specs.node_release import SHARED_IMAGES
 
-PORTS_TAKEN = "host-mode port already in use on {}"
 SHOWN_MAX = 3  # maximum number of constraints in an explanation
 
 Check = Callable[[NodeInfo, Node], bool]
@@ -53,7 +53,8 @@ class Filter(msgspec.Struct, frozen=True):
     """A requirement that a node must meet to run a task.
 
     In `text`, the last {} stands for a number of nodes, such as "3 nodes". `detail` returns more
-    information about the refused nodes.
+    information about the refused nodes. `reason` returns the code for one of them: an update stops
+    a working task only for NO_ROOM.
     """
 
     need: Need
@@ -61,6 +62,7 @@ class Filter(msgspec.Struct, frozen=True):
     text: str
     detail: Callable[[Sequence[NodeInfo]], str] | None = None
     rule: Rule | None = None  # for Need.AFFINITY
+    reason: Callable[[NodeInfo], Reason] = lambda _: Reason.NODES_UNFIT
 
     def explain(self, refused: Sequence[NodeInfo]) -> str:
         """Return why the nodes in `refused` did not pass. There must be at least one."""
@@ -92,7 +94,7 @@ def filters(
         _host_ports(need, nodes),
         _max_replicas(task),
         _volumes(task, nodes),
-        *(_affinity(rule, nodes) for rule in rules),
+        *(_affinity(task, rule, nodes) for rule in rules),
     )
     return [each for each in made if each is not None]
 
@@ -108,7 +110,7 @@ def passes(filters: Sequence[Filter], info: NodeInfo) -> bool:
     return True
 
 
-def explain(filters: Sequence[Filter], infos: Iterable[NodeInfo]) -> str:
+def explain(filters: Sequence[Filter], infos: Iterable[NodeInfo]) -> Cause:
     """Return why no node is suitable, with the most frequent reason first."""
     refused: list[list[NodeInfo]] = [[] for _ in filters]
     for info in infos:
@@ -121,7 +123,11 @@ def explain(filters: Sequence[Filter], infos: Iterable[NodeInfo]) -> str:
                 break
     order = sorted(range(len(filters)), key=lambda place: -len(refused[place]))
     reasons = [filters[place].explain(refused[place]) for place in order if refused[place]]
-    return f"no suitable node ({'; '.join(reasons)})" if reasons else "no suitable node"
+    text = f"no suitable node ({'; '.join(reasons)})" if reasons else "no suitable node"
+    codes = {one.reason(info) for one, some in zip(filters, refused, strict=True) for info in some}
+    if not codes or Reason.NO_ROOM in codes:
+        return Cause(Reason.NO_ROOM, text)
+    return Cause(Reason.NO_NEIGHBOR if Reason.NO_NEIGHBOR in codes else Reason.NODES_UNFIT, text)
 
 
 def _resources(need: TaskResources) -> Filter | None:
@@ -133,6 +139,7 @@ def _resources(need: TaskResources) -> Filter | None:
         lambda info, node: info.has_room(wanted),
         "insufficient resources on {}",
         lambda refused: lacking(wanted, refused),
+        reason=lambda at: Reason.NODES_UNFIT if exceeds(wanted, at.capacity) else Reason.NO_ROOM,
     )
 
 
@@ -200,6 +207,7 @@ def _max_replicas(task: Task) -> Filter | None:
         Need.MAX_REPLICAS,
         lambda info, node: info.active_of.get(service_id, 0) + info.replaced < most,
         "max replicas per node limit exceeded on {}",
+        reason=lambda _: Reason.NO_ROOM,
     )
 
 
@@ -211,22 +219,28 @@ def _volumes(task: Task, nodes: NodeSet) -> Filter | None:
     if not mounts(task.spec):
         return None
     book = nodes.volumes
-    why, some = book.why(task), book.may_find(task)
+    unusable, some = book.why_unusable(task), book.may_find(task)
+    names = ", ".join(mount.source for mount in mounts(task.spec))
+    why = unusable or f"volume {names} in use, out of reach or above the limit of its plugin"
     return Filter(
         Need.VOLUMES,
         lambda info, node: some and book.find(task, node) is not None,
         f"{why} on {{}}",
+        reason=lambda _: Reason.NODES_UNFIT if unusable else Reason.NO_ROOM,
     )
 
 
-def _affinity(rule: Rule, nodes: NodeSet) -> Filter:
+def _affinity(task: Task, rule: Rule, nodes: NodeSet) -> Filter:
     tasks, label, apart = nodes.tasks_by_zone(rule), rule.label, rule.apart
     where = f" ({label})" if label else ""
+    # A service that stays near itself may go elsewhere once its old task has stopped.
+    needs_other = not apart and rule.service_id != task.service_id
     return Filter(
         Need.AFFINITY,
         lambda info, node: (zone_of(label, node) in tasks) is not apart,
         f"not {'apart from' if apart else 'near'} service {rule.name}{where} on {{}}",
         rule=rule,
+        reason=lambda _: Reason.NO_NEIGHBOR if needs_other else Reason.NO_ROOM,
     )
 
 
@@ -237,8 +251,9 @@ def _host_ports(need: TaskResources, nodes: NodeSet) -> Filter | None:
     return Filter(
         Need.HOST_PORTS,
         lambda info, node: not any(port in info.ports for port in ports),
-        PORTS_TAKEN,
+        "host-mode port already in use on {}",
         lambda refused: nodes.port_user(refused[0].id, ports),
+        reason=lambda _: Reason.NO_ROOM,
     )
 
 

@@ -8,7 +8,6 @@ from math import ceil, floor
 
 from manager.scheduler.nodeinfo import NodeInfo
 from manager.scheduler.task_demand import Amount
-from manager.specs.unfit_nodes import TOO_SMALL
 
 _MIB, _GIB = 1 << 20, 1 << 30
 Round = Callable[[float], int]
@@ -20,12 +19,12 @@ def lacking(wanted: Amount, refused: Sequence[NodeInfo]) -> str:
     Free amounts are rounded down, so small changes rarely lead to a new text. Each new text has to
     be stored.
     """
-    if all(_exceeds(wanted, info.capacity) for info in refused):
-        return ", ".join((*_each(wanted, refused), TOO_SMALL))
+    if all(exceeds(wanted, info.capacity) for info in refused):
+        return ", ".join((*_each(wanted, refused), "too little even without other tasks"))
     return "; ".join(_each(wanted, refused))
 
 
-def _exceeds(wanted: Amount, capacity: Amount) -> bool:
+def exceeds(wanted: Amount, capacity: Amount) -> bool:
     return (
         wanted.nano_cpus > capacity.nano_cpus
         or wanted.memory_bytes > capacity.memory_bytes

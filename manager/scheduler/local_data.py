@@ -1,19 +1,19 @@
 """Places a task where its files are: at the home of its volumes, or on its slot's last node."""
 
 import datetime as dt
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from common.model.node import Node, NodeState
 from common.model.service import Service
-from common.model.task import Task, TaskState
+from common.model.task import Task, TaskSpec, TaskState
 from common.model.volume import VolumeRecord, is_path
+from common.reasons import NO_CAUSE, Cause, Reason
 from manager.scheduler.nodeinfo import NodeInfo, spec_key
 from manager.scheduler.nodeset import NodeSet, is_ready
 from manager.scheduler.placement import is_crowded_out, place
 from manager.specs import constraint, local_volumes, update_order
 from manager.specs.local_volumes import HOME, Scope
 from manager.specs.task_dirty import constraints
-from manager.specs.unfit_nodes import lack_something
 from manager.store.view import Tx, View
 from manager.volume_rules import changes, homes, records, sharing, users
 from manager.volume_rules.homes import Location
@@ -24,13 +24,13 @@ SHARERS_MAX = 100  # of the services that are connected by volumes, only so many
 
 def place_with_data(
     tx: Tx, nodes: NodeSet, service: Service, task: Task, now: dt.datetime
-) -> tuple[str, str] | None:
-    """Return the id of a node for `task` and "", or "" and the reason why the task has to wait.
+) -> tuple[str, Cause] | None:
+    """Return the id of a node for `task`, or "" and the reason why the task has to wait.
 
     The homes of its volumes are written in `tx`. Return None if nothing ties the task to a node.
     """
-    if reason := _waits_for_move(tx, service, task) or _waits_for_leaver(tx, service, task):
-        return "", reason
+    if cause := _waits_for_move(tx, service, task) or _waits_for_leaver(tx, service, task):
+        return "", cause
     found = homes.locate_all(tx, service, task.slot, task.spec)
     tracked = sharing.tracked(tx, service, task.slot, task.spec)
     writers = homes.second_writer(tx, service, task)
@@ -38,55 +38,59 @@ def place_with_data(
     if not (found or tracked or writers or homes.has_twin(tx, service, task)):
         last = _last_node(tx, nodes, task, now)
         return _place_as_before(tx, nodes, service, task, last, now)
-    reason, node_id = homes.waiting_reason(tx, found, task.spec), ""
-    twins = {id: homes.second_writer_reason(*writer) for id, writer in writers.items()}
-    if not reason and (at := next((f.node_id for f in found if f.node_id in twins), "")):
+    cause, node_id = _waits_for_home(tx, found, task.spec), ""
+    twins = {id: _waits_for_writer(*writer) for id, writer in writers.items()}
+    if not cause and (at := next((f.node_id for f in found if f.node_id in twins), "")):
         return "", twins[at]
-    if not reason and not (_is_rebalanced(tx, task) and sharing.policy(tx, service) != HOME):
+    if not cause and not (_is_rebalanced(tx, task) and sharing.policy(tx, service) != HOME):
         unfit = _unfit(tx, service, task, found, [record for record, _ in tracked]) | twins
-        node_id, reason = _place_at_home(tx, nodes, service, task, found, unfit, now)
-    if not node_id and _may_leave(tx, nodes, service, task, found, reason):
-        node_id, reason = _place_elsewhere(tx, nodes, task, found, twins, now)
+        node_id, cause = _place_at_home(tx, nodes, service, task, found, unfit, now)
+    if not node_id and _may_leave(tx, nodes, service, task, found, cause):
+        node_id, cause = _place_elsewhere(tx, nodes, task, found, twins, now)
     if (node := tx.get(Node, node_id)) is not None:
         changes.note_task(tx, service, task, node, found)
-    return node_id, reason
+    return node_id, cause
 
 
-def second_writer_at(view: View, task: Task, node_id: str) -> str:
+def second_writer_at(view: View, task: Task, node_id: str) -> Cause:
     """Return why `task` has to wait, if it would be a second writer of a volume on this node."""
     service = view.get(Service, task.service_id)
     if service is None or not local_volumes.has_local_data(task.spec):
-        return ""
-    if reason := _waits_for_leaver(view, service, task):
-        return reason
+        return NO_CAUSE
+    if cause := _waits_for_leaver(view, service, task):
+        return cause
     writer = homes.second_writer(view, service, task).get(node_id)
-    return homes.second_writer_reason(*writer) if writer is not None else ""
+    return _waits_for_writer(*writer) if writer is not None else NO_CAUSE
 
 
 def _unfit(
     view: View, service: Service, task: Task, found: list[Location], tracked: list[VolumeRecord]
-) -> dict[str, str]:
+) -> dict[str, Cause]:
     """Return node id -> why `task` must not run there."""
     # A node with files that the user has given up would not let the task start empty.
     unfit = {
-        copy.node_id: f"{copy.hostname} would not start it with a new, empty {location.volume}"
+        copy.node_id: Cause(
+            text=f"{copy.hostname} would not start it with a new, empty {location.volume}"
+        )
         for location in found
         if not location.node_id
         for copy in location.copies
     }
     for record in tracked if not found and sharing.policy(view, service) == HOME else ():
         if (home := record.on(record.home)) is not None and home.is_lost:
-            unfit[home.node_id] = f"volume {record.id} is gone from {home.hostname}"
+            text = f"volume {record.id} is gone from {home.hostname}"
+            unfit[home.node_id] = Cause(text=text, subject=record.id)
     first = view.find(Task, slot=(service.id, 1)) if task.slot > 1 and not found else ()
     if any(t.desired_state.to_run and not t.node_id for t in first):
         for record in tracked if sharing.spread_by(view, service, ()) else ():
-            unfit[record.home] = f"slot 1 needs the home of volume {record.id}"
+            unfit[record.home] = Cause(text=f"slot 1 needs the home of volume {record.id}")
     # Slot 1 would take a copy on its last node for its own, though the user has chosen another.
     before = next(filter(was_on_node, reversed(first)), None)
     for record in tracked:
         own = [c.node_id for c in records.in_use(view, record) if users.name_of(service) in c.users]
         if before is not None and own and before.node_id not in own:
-            unfit[before.node_id] = f"slot 1 has to start at the home of volume {record.id} first"
+            text = f"slot 1 has to start at the home of volume {record.id} first"
+            unfit[before.node_id] = Cause(text=text, subject=record.id)
     return unfit
 
 
@@ -96,9 +100,9 @@ def _place_at_home(
     service: Service,
     task: Task,
     found: list[Location],
-    unfit: dict[str, str],
+    unfit: dict[str, Cause],
     now: dt.datetime,
-) -> tuple[str, str]:
+) -> tuple[str, Cause]:
     known = [location for location in found if location.node_id]
     wishes: list[list[NodeInfo]] = []
     if not known:
@@ -109,23 +113,24 @@ def _place_at_home(
     for wish in wishes:
         among = [info for info in wish if info.id not in unfit]
         if among and (placed := place(nodes, [task], now, among=among)[0]):
-            return placed[task.id], ""
+            return placed[task.id], NO_CAUSE
     allowed = None
     if known or unfit:
         infos = _infos(nodes, {known[0].node_id}) if known else nodes.all()
         allowed = [info for info in infos if info.id not in unfit]
-    placed, reason = place(nodes, [task], now, among=allowed)
+    placed, cause = place(nodes, [task], now, among=allowed)
     if placed:
-        return placed[task.id], ""
+        return placed[task.id], NO_CAUSE
     if known:
-        reason += f"; {known[0].hostname} has its {homes.volumes_text(known)}"
-    return "", "; ".join((reason, *sorted(unfit.values())[:1]))
+        text = f"{known[0].hostname} has its {homes.volumes_text(known)}"
+        cause = _add_note(cause, [Cause(text=text)])
+    return "", _add_note(cause, unfit.values())
 
 
 def _may_leave(
-    view: View, nodes: NodeSet, service: Service, task: Task, found: list[Location], reason: str
+    view: View, nodes: NodeSet, service: Service, task: Task, found: list[Location], cause: Cause
 ) -> bool:
-    """Whether `task` may run away from its home, which cannot take it now for `reason`."""
+    """Whether `task` may run away from its home, which cannot take it now for `cause`."""
     ids = {location.node_id for location in found if location.node_id}
     are_paths = all(is_path(at.volume) for at in found if at.node_id or at.doubt)
     if are_paths and any(is_sent_away(view, id, task) for id in ids):
@@ -140,10 +145,10 @@ def _may_leave(
         return False  # the leader is new
     if len(ids) != 1 or _is_rebalanced(view, task) or obstacle(view, min(ids), task.spec):
         return True
-    # `reason` comes from `nodes`, which may lag behind `view`. The unread event brings a retry.
+    # `cause` comes from `nodes`, which may lag behind `view`. The unread event brings a retry.
     if not any(info.node is not None and is_ready(info.node) for info in _infos(nodes, ids)):
         return False
-    if lack_something(reason) or is_crowded_out(view, nodes, task):
+    if cause.reason is Reason.NODES_UNFIT or is_crowded_out(view, nodes, task):
         return True
     # What the home lacks may be held by the task before this one, which stops first.
     before = view.find(Task, slot=(service.id, task.slot))
@@ -161,20 +166,20 @@ def _place_elsewhere(
     nodes: NodeSet,
     task: Task,
     found: list[Location],
-    unfit: dict[str, str],
+    unfit: dict[str, Cause],
     now: dt.datetime,
-) -> tuple[str, str]:
+) -> tuple[str, Cause]:
     """Choose any node, but rather one with an earlier copy of the files than one without."""
     wanted = [records.get(view, at.volume) for at in found if at.node_id or at.doubt]
     copies = {copy.node_id for record in wanted for copy in records.existing(record)}
     copies = set() if _is_rebalanced(view, task) else copies
     for among in (_last_node(view, nodes, task, now), _infos(nodes, copies), nodes.all()):
-        placed, reason = place(nodes, [task], now, among=[i for i in among if i.id not in unfit])
+        placed, cause = place(nodes, [task], now, among=[i for i in among if i.id not in unfit])
         if placed:
-            return placed[task.id], ""
-    reason = "; ".join((reason, *sorted(unfit.values())[:1]))
+            return placed[task.id], NO_CAUSE
+    cause = _add_note(cause, unfit.values())
     homes_ = [at for at in found if not is_path(at.volume) or fits(view, at.node_id, task.spec)]
-    return "", homes.waiting_reason(view, homes_, task.spec) or reason
+    return "", _waits_for_home(view, homes_, task.spec) or cause
 
 
 def _before(view: View, task: Task) -> Task | None:
@@ -195,13 +200,13 @@ def _last_node(view: View, nodes: NodeSet, task: Task, now: dt.datetime) -> list
 
 def _place_as_before(
     view: View, nodes: NodeSet, service: Service, task: Task, last: list[NodeInfo], now: dt.datetime
-) -> tuple[str, str] | None:
+) -> tuple[str, Cause] | None:
     """Place `task` on its `last` node, or let it wait for that. Return None if it may leave."""
     if not last or (before := _before(view, task)) is None:
         return None
-    placed, reason = place(nodes, [task], now, among=last)
+    placed, cause = place(nodes, [task], now, among=last)
     if placed:
-        return placed[task.id], ""
+        return placed[task.id], NO_CAUSE
     is_there = before.status.state.on_node or nodes.has_task(before.id)
     if not is_there or obstacle(view, before.node_id, task.spec):
         return None
@@ -209,12 +214,12 @@ def _place_as_before(
         return None
     # A spare node has no files, and waiting costs little while the task before this one serves.
     if before.desired_state.to_run and sharing.policy(view, service) == HOME:
-        return "", reason
-    if lack_something(reason) or is_crowded_out(view, nodes, task):
+        return "", cause
+    if cause.reason is Reason.NODES_UNFIT or is_crowded_out(view, nodes, task):
         return None
     # What the node lacks may be held by the task before this one.
     stops_first = task.desired_state is TaskState.READY or not before.desired_state.to_run
-    return ("", reason) if stops_first else None
+    return ("", cause) if stops_first else None
 
 
 def _has_files(view: View, service: Service, task: Task) -> bool:
@@ -252,7 +257,23 @@ def _with_sharers(view: View, nodes: NodeSet, service: Service) -> Iterator[list
         yield [i for i in nodes.all() if i.node is not None and constraint.fits(wanted, i.node)]
 
 
-def _waits_for_move(view: View, service: Service, task: Task) -> str:
+def _add_note(cause: Cause, notes: Iterable[Cause]) -> Cause:
+    """Return `cause` with one of `notes`, always the same one."""
+    note = min(notes, key=lambda one: one.text, default=None)
+    return Cause(cause.reason, f"{cause.text}; {note.text}", note.subject) if note else cause
+
+
+def _waits_for_home(view: View, found: list[Location], spec: TaskSpec) -> Cause:
+    text = homes.waiting_reason(view, found, spec)
+    in_doubt = next((location.volume for location in found if location.doubt), "")
+    return Cause(Reason.VOLUME_HOME, text, in_doubt) if text else NO_CAUSE
+
+
+def _waits_for_writer(other: Service, volume: str) -> Cause:
+    return Cause(Reason.SECOND_WRITER, homes.second_writer_reason(other, volume), volume)
+
+
+def _waits_for_move(view: View, service: Service, task: Task) -> Cause:
     """Return the reason for waiting, if a volume of `task` is being moved or restored."""
     for volume in local_volumes.volumes_of(service, task.slot, task.spec):
         for other in view.find(Service, moved_volume=volume.name):
@@ -264,11 +285,11 @@ def _waits_for_move(view: View, service: Service, task: Task) -> str:
             )
             at = location.node_id if location is not None else ""
             if other.id == service.id or at in (move.source, move.destination):
-                return move.waiting_reason
-    return ""
+                return Cause(Reason.VOLUME_MOVING, move.waiting_reason)
+    return NO_CAUSE
 
 
-def _waits_for_leaver(view: View, service: Service, task: Task) -> str:
+def _waits_for_leaver(view: View, service: Service, task: Task) -> Cause:
     """Return the reason for waiting, if a removed service still runs the program of `task`.
 
     This is for volumes with options or a driver. Their files may be the same on all nodes, but a
@@ -284,8 +305,9 @@ def _waits_for_leaver(view: View, service: Service, task: Task) -> str:
             for old in users.tasks_with(view, other, name):
                 node = view.get(Node, old.node_id) if old.status.state.on_node else None
                 if node is not None and node.status.state is not NodeState.DOWN:
-                    return f"waits until service {other.spec.name} has stopped using volume {name}"
-    return ""
+                    text = f"waits until service {other.spec.name} has stopped using volume {name}"
+                    return Cause(Reason.PREDECESSOR_STOPPING, text)
+    return NO_CAUSE
 
 
 def _infos(nodes: NodeSet, ids: set[str]) -> list[NodeInfo]:

@@ -15,10 +15,10 @@ import msgspec
 from msgspec.structs import replace
 
 from common import generic_resources
-from common.errors import PortTaken
 from common.model.node import Availability, Node, NodeState
 from common.model.service import Service
 from common.model.task import Task, TaskState
+from common.reasons import Reason
 from manager.scheduler.affinity import Affinities, Placing, Rule, ZoneCounts
 from manager.scheduler.nodeinfo import FAILURES_MAX, NodeInfo, spec_key
 from manager.scheduler.ranked import RankedSet
@@ -50,7 +50,7 @@ def _labels(node: Node) -> tuple[dict[str, str], dict[str, str]]:
 
 def _port_taken(task: Task) -> bool:
     rejected = task.status.state is TaskState.REJECTED
-    return rejected and any(words in task.status.err for words in PortTaken.WORDS)
+    return rejected and task.status.reason is Reason.PORT_TAKEN
 
 
 class _Entry(msgspec.Struct, frozen=True, gc=False):

@@ -6,8 +6,9 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from common.model.task import Task
+from common.reasons import NO_CAUSE, Cause, Reason
 from manager.scheduler.affinity import Rule
-from manager.scheduler.filters import PORTS_TAKEN, Filter, Need, explain, filters, passes
+from manager.scheduler.filters import Filter, Need, explain, filters, passes
 from manager.scheduler.node_order_cache import NodeOrderCache, OrderKey, SortedNodes
 from manager.scheduler.nodeinfo import NodeInfo, SpecKey, spec_key
 from manager.scheduler.nodeset import NodeSet
@@ -30,7 +31,7 @@ def place(
     choices: NodeOrderCache | None = None,
     *,
     among: list[NodeInfo] | None = None,
-) -> tuple[dict[str, str], str]:
+) -> tuple[dict[str, str], Cause]:
     """Choose nodes for `tasks`.
 
     Return task id -> node id, and the reason why the other tasks have no node.
@@ -62,7 +63,7 @@ def place(
             nodes=nodes, first=first, rules=must, now=now, choices=None, pack=False, among=homes
         ).place(tasks[:1])
         if placed:
-            return placed, ""
+            return placed, NO_CAUSE
     placed = {}
     left = list(tasks)
     group = functools.partial(
@@ -79,7 +80,7 @@ def place(
             return placed, explain(asked, nodes.all() if among is None else among)
         placed |= found
         left = left[len(found) :]
-    return placed, ""
+    return placed, NO_CAUSE
 
 
 def _begins(nodes: NodeSet, task: Task, rule: Rule) -> bool:
@@ -221,23 +222,24 @@ def _few(nodes: NodeSet, rules: Sequence[Rule]) -> list[NodeInfo] | None:
     return None
 
 
-def check(nodes: NodeSet, task: Task) -> str:
+def check(nodes: NodeSet, task: Task) -> Cause:
     """Check whether `task`, which is bound to a node, can run there.
 
-    If it can, record the task there and return "". Otherwise, return why not.
+    If it can, record the task there and return NO_CAUSE. Otherwise, return why not.
     """
     need = nodes.demand(task)
     asked = filters(task, need, nodes)
     info = nodes.get(task.node_id)
     if info is None or info.node is None:
-        return f"no suitable node (node {task.node_id} does not exist)"
+        return Cause(Reason.NODES_UNFIT, f"no suitable node (node {task.node_id} does not exist)")
     if not passes(asked, info):
-        others = [each for each in asked if each.text != PORTS_TAKEN]
+        others = [each for each in asked if each.need is not Need.HOST_PORTS]
         if passes(others, info) and nodes.frees_ports(info.id, need):
-            return "waiting for the earlier task of the service to stop: it has the host-mode port"
+            text = "waiting for the earlier task of the service to stop: it has the host-mode port"
+            return Cause(Reason.PREDECESSOR_STOPPING, text)
         return explain(asked, [info])
     nodes.add(task.id, info.id, need)
-    return ""
+    return NO_CAUSE
 
 
 def is_crowded_out(view: View, nodes: NodeSet, task: Task) -> bool:

@@ -21,6 +21,7 @@ from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState, TaskStatus
 from common.model.volume import ClusterVolume, VolumeHome, VolumeRecord
+from common.reasons import NO_CAUSE, Cause, Reason
 from manager.control.chunked import for_each_in_chunks, sorted_by_age
 from manager.scheduler.local_data import place_with_data, second_writer_at
 from manager.scheduler.node_order_cache import NodeOrderCache
@@ -30,7 +31,6 @@ from manager.scheduler.placement import check, is_crowded_out, place
 from manager.scheduler.vacancies import Vacancies, slot_of
 from manager.specs.cluster_volumes import mounts
 from manager.specs.local_volumes import has_local_data, has_paths, volume_mounts
-from manager.specs.unfit_nodes import CROWDED_OUT, lack_something
 from manager.store.change import Event
 from manager.store.view import Tx, View
 from manager.volume_rules import new_directories
@@ -42,6 +42,7 @@ TASKS_PER_TX = 500
 # This outlasts the waits for nodes and for the replacements of crashed tasks.
 SUCCESSOR_FIRST = dt.timedelta(seconds=10)
 ASSIGNED_MESSAGE = "scheduler assigned task to node"
+CROWDED_OUT = "; stopping the old task would not make enough room"
 CLOSED_MESSAGE = "no longer wanted before it had a node"
 
 # Stored in globals, because a lookup in the enum takes ten times as long.
@@ -239,7 +240,7 @@ class Scheduler:
             size = 1 if alone else tx.room_for(tasks[0])
             # Why no node was found for a task. All tasks in `tasks` have the same requirements, so
             # the tasks after it get this reason without another search.
-            reason = ""
+            reason = NO_CAUSE
             for first in range(0, len(tasks), size):
                 piece = tasks[first : first + size]
                 if tx.is_full:
@@ -304,7 +305,7 @@ class Scheduler:
 
     def _choose(
         self, view: View, tasks: list[Task], now: dt.datetime, choices: NodeOrderCache | None
-    ) -> tuple[dict[str, str], str]:
+    ) -> tuple[dict[str, str], Cause]:
         """Call `place`, so that the service is spread evenly once the old tasks have stopped."""
         # Runs of a job do not replace each other, and a task that should move repels its successor.
         successors = {
@@ -355,8 +356,8 @@ class Scheduler:
             self._retry_later(tx, task, reason, now)
         return True
 
-    def _place(self, tx: Tx, tasks: list[Task], now: dt.datetime) -> str:
-        """Place `tasks`. Return why some of them have no node, or "" if all have one."""
+    def _place(self, tx: Tx, tasks: list[Task], now: dt.datetime) -> Cause:
+        """Place `tasks`. Return why some of them have no node, or NO_CAUSE if all have one."""
         has_volumes = bool(mounts(tasks[0].spec))
         # The stored node orders do not consider volumes.
         choices = None if has_volumes else self._choices
@@ -389,17 +390,17 @@ class Scheduler:
             new_directories=new_directories.on_node(tx, task, node_id),
         )
 
-    def _retry_later(self, tx: Tx, task: Task, reason: str, now: dt.datetime) -> None:
+    def _retry_later(self, tx: Tx, task: Task, cause: Cause, now: dt.datetime) -> None:
         """Try to place `task` again later.
 
         If the reason has changed, write it to the task's status.
         """
         self._stuck[task.id] = None
-        lacks_room = reason.startswith("no suitable node") and not lack_something(reason)
+        lacks_room = cause.reason in (Reason.NO_ROOM, Reason.NO_NEIGHBOR)
         if lacks_room and is_crowded_out(tx, self._nodes, task):
-            reason += CROWDED_OUT
-        if task.status.err != reason:
-            tx.put(replace(task, status=replace(task.status, err=reason, timestamp=now)))
+            cause = Cause(Reason.CROWDED_OUT, cause.text + CROWDED_OUT, cause.subject)
+        if (task.status.err, task.status.reason) != (cause.text, cause.reason):
+            tx.put(replace(task, status=replace(task.status.with_cause(cause), timestamp=now)))
 
 
 def _group(task: Task) -> GroupKey:
@@ -418,7 +419,9 @@ def _made_room_at(view: View, id: str) -> dt.datetime:
         return ZERO_TIME
     slot = view.find(Task, slot=slot_of(task))
     # A global task has a node id even if it never got room there.
-    placed = (t for t in slot if t.status.state.has_node and t.status.message != CLOSED_MESSAGE)
+    placed = (
+        t for t in slot if t.status.state.has_node and t.status.reason is not Reason.NEVER_PLACED
+    )
     stopped = (old for old in placed if old.node_id and not old.desired_state.to_run)
     return max((old.updated_at for old in stopped), default=ZERO_TIME)
 
@@ -475,7 +478,6 @@ def _assigned(now: dt.datetime) -> TaskStatus:
 
 
 def _end_task(tx: Tx, task: Task, now: dt.datetime) -> None:
-    status = replace(
-        task.status, state=TaskState.SHUTDOWN, message=CLOSED_MESSAGE, err="", timestamp=now
-    )
+    status = task.status.with_cause(Cause(Reason.NEVER_PLACED))
+    status = replace(status, state=TaskState.SHUTDOWN, message=CLOSED_MESSAGE, timestamp=now)
     tx.put(replace(task, status=status))

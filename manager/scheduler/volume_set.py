@@ -288,8 +288,8 @@ class VolumeSet:
             if status.state is PublishState.PUBLISHED
         ]
 
-    def why(self, task: Task) -> str:
-        """Return why the volumes of `task` are not available."""
+    def why_unusable(self, task: Task) -> str:
+        """Return why no node can have the volumes of `task`, whatever runs there, or ""."""
         for mount in mounts(task.spec):
             if mount.source.startswith(GROUP):
                 if not any(self._candidates(mount, {})):
@@ -300,8 +300,7 @@ class VolumeSet:
                 return f"volume {mount.source} does not exist"
             if text := problem(volume):
                 return f"volume {volume.name} {text}"
-        names = ", ".join(mount.source for mount in mounts(task.spec))
-        return f"volume {names} in use, out of reach or above the limit of its plugin"
+        return ""
 
     @property
     def dirty(self) -> bool:

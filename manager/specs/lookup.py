@@ -8,6 +8,7 @@ from common.model.base import Object
 from common.model.network import Network
 from common.model.node import Node, NodeState, Role
 from common.model.service import Service
+from common.reasons import Reason
 from manager.specs import sight
 from manager.store.view import View
 
@@ -66,7 +67,8 @@ def outdated(what: str, version: int) -> Conflict:
     """
     return Conflict(
         f"update out of sequence: {what} is no longer at version {version}; "
-        "read it again and repeat the change"
+        "read it again and repeat the change",
+        reason=Reason.OUT_OF_SEQUENCE,
     )
 
 

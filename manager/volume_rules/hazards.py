@@ -170,7 +170,7 @@ def _of_files(view: View, service: Service, record: VolumeRecord) -> Iterator[Fi
     may_leave = sharing.policy(view, service) != HOME
     tasks = () if may_leave or is_each else users.tasks_with(view, service, volume)
     is_told = any(  # by a task that waits
-        task.desired_state.to_run and not task.node_id and f"volume {volume} " in task.status.err
+        task.desired_state.to_run and not task.node_id and task.status.subject == volume
         for task in tasks
     )
     if record.is_outdated and not is_told:

@@ -23,8 +23,6 @@ from manager.volume_rules import nodes, records, sharing, users
 from manager.volume_rules.nodes import names_of, obstacle
 from manager.volume_rules.sharing import Sharing
 
-WAITS = "waits for "  # each result of `waiting_reason` begins like this
-
 
 class Location(msgspec.Struct, frozen=True, kw_only=True):
     """Where the files of one volume are.

@@ -11,7 +11,9 @@ import msgspec
 from aiohttp import web
 from aiohttp.typedefs import Middleware
 
-from common.errors import NotLeader, ShoalError, machine_errors
+from common import reasons
+from common.errors import NotLeader, ShoalError, machine_errors, reason_of
+from common.reasons import Reason
 from node.api.access.gate import gate, identified
 from node.api.audit.recording import recorded
 from node.api.audit.routes import AuditRoutes
@@ -141,13 +143,13 @@ def _errors(api_names: Collection[str]) -> Middleware:
             with machine_errors():
                 return await handler(request)
         except ShoalError as error:
-            response = error_response(str(error), error.http_status)
+            response = error_response(str(error), error.http_status, reason_of(error))
             if isinstance(error, NotLeader):
                 response.headers[NOT_LEADER] = "1"
             return response
         except web.HTTPException as error:
             if error.status == 404:
-                return error_response("page not found", 404)
+                return error_response("page not found", 404, Reason.UNKNOWN_ROUTE)
             if error.status == 405:
                 return error_response(f"{request.method} is not allowed here", 405)
             if error.status == 413:
@@ -167,10 +169,11 @@ def _errors(api_names: Collection[str]) -> Middleware:
     return answer
 
 
-def error_response(message: str, status: int) -> web.Response:
+def error_response(message: str, status: int, reason: Reason = Reason.OTHER) -> web.Response:
     return web.Response(
         body=msgspec.json.encode({"message": readable(message)}),
         status=status,
+        headers={reasons.HEADER: reason.value},
         content_type="application/json",
     )
 

@@ -21,6 +21,7 @@ from common.crypto.tls import MANAGER
 from common.errors import Conflict, ProposalUncertain, ShoalError, Unavailable
 from common.model.base import to_builtins
 from common.model.caller import current_caller
+from common.reasons import Reason
 from common.waiting import at_most
 from common.wire import rpc
 from common.wire.transports import abort
@@ -102,7 +103,9 @@ async def forward(
             if left_s <= 0 and isinstance(error, ShoalError):
                 raise
             if left_s <= 0 or isinstance(error, _Silent):
-                raise Unavailable(f"the leader {leader} does not answer; try again") from error
+                raise Unavailable(
+                    f"the leader {leader} does not answer; try again", reason=Reason.NO_LEADER
+                ) from error
             await asyncio.sleep(_PAUSE_S)
             continue
         async with answer:
@@ -110,7 +113,8 @@ async def forward(
             if begun == NO_ROUTE:
                 raise Conflict(
                     f"the leading manager {leader} has an earlier release of Shoal, which cannot "
-                    "do this; install this release there, too"
+                    "do this; install this release there, too",
+                    reason=Reason.UNKNOWN_ROUTE,
                 )
             return await _relay(request, answer, begun)
 

@@ -37,6 +37,7 @@ from common.errors import (
     Unavailable,
     describe,
 )
+from common.reasons import Reason
 from common.waiting import wait_set
 from manager.raft.errors import LogCorrupted
 from manager.raft.keyring import KeyGuard, LockedGuard
@@ -274,7 +275,8 @@ class Swarm(LocalNodeState):
         except TimeoutError as error:
             raise Unavailable(
                 "the cluster has no leader yet; it continues to start in the background: see "
-                "`shoal info`"
+                "`shoal info`",
+                reason=Reason.NO_LEADER,
             ) from error
 
     async def while_running(self, doing: Coroutine[Any, Any, object]) -> None:
@@ -326,7 +328,8 @@ class Swarm(LocalNodeState):
                 self.check_unlocked()
                 raise Unavailable(
                     'This node is already part of a swarm. Use "docker swarm leave" to leave this '
-                    "swarm and join another one."
+                    "swarm and join another one.",
+                    reason=Reason.ALREADY_MEMBER,
                 )
             try:
                 yield

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from common.docker.image_reference import Reference, is_shared, parse
 from common.errors import Forbidden, Invalid, NotFound, ShoalError, Unavailable
 from common.model.image import RegistryAuth
+from common.reasons import Reason
 from worker.agent.timing import BRIEF_S
 from worker.images.store.manifest import platform
 from worker.images.store.singleflight import SingleFlight
@@ -104,7 +105,8 @@ class TaskImages:
         raise Forbidden(
             f"this node got image {name} with a login, and stack {stack} has not proved its right "
             f"to it: {reason}; log in to the image's registry, and deploy the name that it has "
-            "there with --with-registry-auth"
+            "there with --with-registry-auth",
+            reason=Reason.REGISTRY_DENIED,
         )
 
     async def ensure_empty(self, name: str) -> None:

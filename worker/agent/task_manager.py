@@ -18,14 +18,15 @@ import msgspec
 from common import volume_wait
 from common.asyncio_tasks import race
 from common.clock import Clock
-from common.errors import PortTaken, ShoalError, Unavailable, describe
+from common.errors import PortTaken, ShoalError, Unavailable, describe, reason_of
 from common.model import port_wait
 from common.model.task import ContainerStatus, Task, TaskState, TaskStatus
 from common.protocol.timing import retries
+from common.reasons import Reason
 from common.waiting import at_most, wait_set
 from worker.agent.executor import Executor
 from worker.agent.local_restart import restart_delay_s
-from worker.agent.task_states import ObservedContainer, Step, ending, moved, next_step
+from worker.agent.task_states import ObservedContainer, Step, ending, exit_reason, moved, next_step
 from worker.agent.timing import HANGS_S, poll, poll_s
 from worker.agent.volume_fence import VolumeFence
 from worker.engine.slots import Slots
@@ -185,15 +186,18 @@ class TaskManager:
                 await self._executor.stop(self.task)
                 ended = self._executor.observe(self.task.id)
                 said = f": {seen.failed_check}" if seen is not None and seen.failed_check else ""
-                self._set_state(TaskState.FAILED, "", ended, f"task: unhealthy container{said}")
+                err = f"task: unhealthy container{said}"
+                self._set_state(TaskState.FAILED, "", ended, err, Reason.UNHEALTHY)
             case Step.REPORT_SHUTDOWN:
                 self._set_state(TaskState.SHUTDOWN, "shutdown", seen)
             case Step.REPORT_EXITED:
                 assert seen is not None
-                state, reason = ending(seen)
-                self._set_state(state, "finished" if not reason else "", seen, reason)
+                state, err = ending(seen)
+                message, reason = ("", exit_reason(seen)) if err else ("finished", Reason.NONE)
+                self._set_state(state, message, seen, err, reason)
             case Step.REPORT_MISSING:
-                self._set_state(TaskState.FAILED, "", None, "task: the container has vanished")
+                err = "task: the container has vanished"
+                self._set_state(TaskState.FAILED, "", None, err, Reason.CRASHED)
             case Step.REMOVE:
                 await self._executor.remove(self.task.id)
 
@@ -247,7 +251,7 @@ class TaskManager:
             self._report_wait(reason, seen)
             await self._unless(self._news, poll(has_changed))
             return
-        if self.status.state < TaskState.STARTING or self.status.message == volume_wait.MESSAGE:
+        if self.status.state < TaskState.STARTING or self.status.reason is Reason.VOLUME_IN_USE:
             self._set_state(max(self.status.state, TaskState.STARTING), "starting", seen)
         await self._with_retries(self._start_once)
 
@@ -272,7 +276,7 @@ class TaskManager:
         now = asyncio.get_running_loop().time()
         self._listen_since = now if self._listen_since is None else self._listen_since
         waited_s = now - self._listen_since
-        is_overdue = waited_s >= port_wait.LIMIT_S or self.status.message == port_wait.OVERDUE
+        is_overdue = waited_s >= port_wait.LIMIT_S or self.status.reason is Reason.NOT_LISTENING
         is_new = self.status.state is TaskState.STARTING
         is_revived = self.status.boot_id not in ("", self._boot_id)
         if not reason or seen.health or not (is_new or (is_revived and not is_overdue)):
@@ -280,12 +284,15 @@ class TaskManager:
             return
         message, err = (port_wait.OVERDUE, reason) if is_overdue else (port_wait.WAITING, "")
         if is_new and (message, err) != (self.status.message, self.status.err):
-            self._set_state(TaskState.STARTING, message, seen, err)
+            code = Reason.NOT_LISTENING if is_overdue else Reason.AWAITING_PORT
+            self._set_state(TaskState.STARTING, message, seen, err, code)
         await wait_set(self._news, poll_s(waited_s))
 
     def _report_wait(self, reason: str, seen: ObservedContainer | None) -> None:
         if reason and reason != self.status.err:
-            self._set_state(self.status.state, volume_wait.MESSAGE, seen, reason)
+            self._set_state(
+                self.status.state, volume_wait.MESSAGE, seen, reason, Reason.VOLUME_IN_USE
+            )
 
     async def _in_turn(self, work: Callable[[Task], Coroutine[Any, Any, None]], done: str) -> None:
         """Wait for a free place in `starts`, and run `work`, unless the task has to stop.
@@ -334,7 +341,7 @@ class TaskManager:
             return
         rejected = self.status.state < TaskState.STARTING or isinstance(error, PortTaken)
         state = TaskState.REJECTED if rejected else TaskState.FAILED
-        self._set_state(state, "", self._executor.observe(self.task.id), text)
+        self._set_state(state, "", self._executor.observe(self.task.id), text, reason_of(error))
 
     async def _remove_container(self) -> None:
         """Stop and remove the task's container. Retry until that succeeds."""
@@ -354,7 +361,12 @@ class TaskManager:
     # Methods for all steps of a task
 
     def _set_state(
-        self, state: TaskState, message: str, seen: ObservedContainer | None, err: str = ""
+        self,
+        state: TaskState,
+        message: str,
+        seen: ObservedContainer | None,
+        err: str = "",
+        reason: Reason = Reason.NONE,
     ) -> None:
         before = self.status
         if state.has_ended or (seen is not None and seen.live):
@@ -371,6 +383,7 @@ class TaskManager:
             state=state,
             message=message,
             err=err,
+            reason_code=reason.value,
             container_status=container,
             port_status=ports,
             node_address=address if seen is not None and seen.live else before.node_address,

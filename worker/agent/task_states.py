@@ -15,6 +15,7 @@ import enum
 import msgspec
 
 from common.model.task import PortStatus, TaskState, TaskStatus
+from common.reasons import Reason
 from worker.engine.config.oom import OUT_OF_MEMORY
 
 
@@ -127,11 +128,20 @@ def moved(said: TaskStatus, seen: ObservedContainer | None, boot_id: str = "") -
     return known is None or (known.pid, said.node_address) != (seen.pid, seen.node_address)
 
 
+def exit_reason(seen: ObservedContainer) -> Reason:
+    """Return the code for a container that has failed."""
+    if seen.oom_killed:
+        return Reason.OUT_OF_MEMORY
+    # A shell exits with these codes, too, but then the runtime has reported no error.
+    return Reason.BAD_COMMAND if seen.error and seen.exit_code in (126, 127) else Reason.CRASHED
+
+
 def ending(seen: ObservedContainer) -> tuple[TaskState, str]:
     """Return the final state of a task whose container has ended, and the reason."""
     if seen.exit_code == 0 and not seen.oom_killed and not seen.error:
         return TaskState.COMPLETE, ""
     reasons = [f"non-zero exit ({seen.exit_code})" if seen.exit_code else "container failed"]
+    # matches text: only so as not to say it twice
     if seen.oom_killed and OUT_OF_MEMORY not in seen.error:
         reasons.append(OUT_OF_MEMORY)
     if seen.error:

@@ -13,8 +13,9 @@ from typing import Any, NamedTuple
 import msgspec
 
 from common.asyncio_tasks import read_in_thread
-from common.errors import Forbidden, Invalid
+from common.errors import Forbidden, Invalid, reason_of
 from common.printable import printable
+from common.reasons import Reason
 from worker.builder import (
     context_paths,
     copy_instruction,
@@ -135,7 +136,7 @@ class StageBuilder:
         except run_instruction.CommandFailed:
             raise
         except Invalid as error:
-            if "dockerfile parse error" in str(error):
+            if reason_of(error) is Reason.DOCKERFILE_SYNTAX:
                 raise
             where = f"Dockerfile line {step.line.number}: {printable(step.line.text)[:_SHOWN]}"
             raise Invalid(f"{error} ({where})") from error

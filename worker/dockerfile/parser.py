@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator
 import msgspec
 
 from common.errors import Invalid
+from common.reasons import Reason
 from worker.dockerfile import shell_lexer
 
 MAX_SIZE = 4 * 1024 * 1024  # maximum size of a Dockerfile in bytes
@@ -58,7 +59,9 @@ class Lines(msgspec.Struct, frozen=True, kw_only=True):
 
 def failure(number: int, why: object) -> Invalid:
     """Return an error with the line's number and the reason `why`, in Docker's words."""
-    return Invalid(f"dockerfile parse error on line {number}: {why}")
+    return Invalid(
+        f"dockerfile parse error on line {number}: {why}", reason=Reason.DOCKERFILE_SYNTAX
+    )
 
 
 def read(text: str) -> Lines:

@@ -14,6 +14,7 @@ from common.clock import Clock
 from common.errors import Invalid, NotFound, NotSupported, ShoalError
 from common.ids import Ids
 from common.model.container import ContainerConfig, ContainerCreate, HostConfig, LogConfig
+from common.reasons import Reason
 from worker.engine.config import (
     container_settings,
     cpuset,
@@ -353,7 +354,8 @@ def _check_source(point: MountPoint, make: bool) -> None:
         raise Invalid(f"bind {source}: {getattr(error, 'strerror', error)}") from error
     raise Invalid(
         f'invalid mount config for type "bind": bind source path does not exist: {source}'
-        + _path_hint(point.source)
+        + _path_hint(point.source),
+        reason=Reason.BIND_SOURCE_MISSING,
     )
 
 

@@ -13,6 +13,7 @@ import msgspec
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.docker.image_reference import Reference
 from common.errors import Conflict, Invalid, NotFound, ShoalError, Unavailable
+from common.reasons import Reason
 from worker.images.store import tags
 from worker.images.store.build_cache import BuildCache
 from worker.images.store.content_store import DiskFull, Store
@@ -106,7 +107,7 @@ class Catalog:
             return self._details[record.id]
         step = self._build_cache.image(record.id)
         if step is None:
-            raise NotFound(f"No such image: {record.id}")
+            raise NotFound(f"No such image: {record.id}", reason=Reason.IMAGE_MISSING)
         return details(step.config.encode(), record.id)
 
     async def add(self, record: Record, named: Sequence[Reference]) -> None:

@@ -10,6 +10,7 @@ import msgspec
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.docker.image_reference import Reference, parse, with_tag
 from common.errors import Invalid
+from common.reasons import Reason
 from worker.images.catalog import Catalog, lost_files
 from worker.images.commit_changes import apply
 from worker.images.store import archives, tags
@@ -56,7 +57,10 @@ class ImageArchives:
             with archive:
                 images = await read_in_thread(archive.images)
                 if aliases and len(images) != 1:
-                    raise Invalid(f"the archive has {len(images)} images instead of one")
+                    raise Invalid(
+                        f"the archive has {len(images)} images instead of one",
+                        reason=Reason.OTHER if images else Reason.ARCHIVE_INCOMPLETE,
+                    )
                 if aliases:
                     images = [await read_in_thread(archive.with_aliases, images[0], aliases)]
                 for found in images:

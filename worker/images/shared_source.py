@@ -13,6 +13,7 @@ from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.docker.image_reference import SHARED_LOST, Reference
 from common.errors import Invalid, NotFound, ShoalError, Unavailable, describe
 from common.protocol.layer_peers import ImagePeer
+from common.reasons import Reason
 from worker.images.registry.blob_writer import open_blob, receive
 from worker.images.registry.layer_fetcher import Ask
 from worker.images.registry.registry_client import bounded
@@ -103,8 +104,13 @@ class SharedSource:
                     reasons.append(f"{node.address}: {describe(error)}")
         text = f"{SHARED_LOST} {self._reference.familiar}"
         if reasons:
-            raise Unavailable(f"{text} now ({'; '.join(reasons[:_REASONS_MAX])})")
-        raise NotFound(f"{text}; deploy its stack again, or share the image again")
+            raise Unavailable(
+                f"{text} now ({'; '.join(reasons[:_REASONS_MAX])})", reason=Reason.SHARED_IMAGE_LOST
+            )
+        raise NotFound(
+            f"{text}; deploy its stack again, or share the image again",
+            reason=Reason.SHARED_IMAGE_LOST,
+        )
 
 
 def _check(found: str, wanted: str) -> None:

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from common.errors import ShoalError, Unavailable
+from common.reasons import Reason
 from common.waiting import at_most
 from worker.runtime import ipc, shim_version
 from worker.runtime import syscalls as sc
@@ -44,7 +45,7 @@ class ShimError(ShoalError):
     """
 
     def __init__(self, message: str, code: int = 0) -> None:
-        super().__init__(message)
+        super().__init__(message, reason=Reason.BAD_COMMAND if code in (126, 127) else Reason.NONE)
         self.code = code
 
 

@@ -13,7 +13,7 @@ from msgspec import UNSET
 
 from common.model.attachment import ContainerAttachment
 from common.model.network import Network
-from common.model.node import GONE, Node
+from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.protocol.endpoint_table import (
@@ -27,6 +27,7 @@ from common.protocol.endpoint_table import (
     ServiceEntry,
     Subnet,
 )
+from common.reasons import Reason
 from manager.specs import defaults, extensions, revisions
 from manager.specs.task_dirty import runs_spec
 
@@ -49,7 +50,7 @@ def node_entries(node: Node, *, with_ipv4: bool = True) -> list[Entry]:
     The entry also admits its packets, so a node that has left the cluster has none.
     `with_ipv4`: whether all nodes know `Peer.ipv4`.
     """
-    if not node.index or not node.status.addr or node.status.message == GONE:
+    if not node.index or not node.status.addr or node.status.reason is Reason.NODE_LEFT:
         return []
     ipv4 = tuple(one for one in node.description.addresses4 if one != node.status.addr)
     peer = Peer(

@@ -8,6 +8,7 @@ from common.errors import Invalid, Unavailable
 from common.model.base import Model, to_builtins
 from common.model.caller import restricted_caller
 from common.model.cluster import Cluster, ClusterSpec
+from common.reasons import Reason
 from node.api.cluster.node_checks import check_log_driver
 from node.api.cluster.services import leading_manager
 from node.api.server import params
@@ -65,7 +66,8 @@ class SwarmRoutes:
             self._daemon.swarm.check_unlocked()
             raise Unavailable(
                 'This node is already part of a swarm. Use "swarm leave" to leave this swarm '
-                "and join another one."
+                "and join another one.",
+                reason=Reason.ALREADY_MEMBER,
             )
 
     async def leave(self, request: web.Request) -> web.StreamResponse:

@@ -21,6 +21,7 @@ from common.crypto.tls import public_client_context
 from common.docker import go_json_reader
 from common.errors import Forbidden, Invalid, ShoalError, Unauthorized, Unavailable, describe
 from common.model.image import RegistryAuth
+from common.reasons import Reason
 from common.wire.proxies import proxy_for
 from worker.images.registry import auth as authentication
 from worker.images.registry.auth import Challenge, TokenAnswer
@@ -218,7 +219,10 @@ class Connection:
             if response.status in (400, 401, 403):
                 given = self._auth.identitytoken or authentication.basic(self._auth)
                 reason = "incorrect username or password" if given else "authentication required"
-                raise Unauthorized(f"registry {self.host}: unauthorized: {message or reason}")
+                raise Unauthorized(
+                    f"registry {self.host}: unauthorized: {message or reason}",
+                    reason=Reason.REGISTRY_DENIED,
+                )
             raise self._no_token(response, message)
         data = await bounded(response, _MAX_TOKEN, "a token")
         try:
@@ -300,7 +304,10 @@ class Connection:
                 self._bases = (base,)
                 return response
         assert error is not None
-        raise Unavailable(f"cannot reach registry {self.host}: {_reason(error)}") from error
+        raise Unavailable(
+            f"cannot reach registry {self.host}: {_reason(error)}",
+            reason=Reason.REGISTRY_UNREACHABLE,
+        ) from error
 
     async def _follow(
         self, wanted: "_Wanted", url: str, authorization: Callable[[SplitResult], str]

@@ -17,6 +17,7 @@ from yarl import URL
 from common.asyncio_tasks import run_in_thread_shielded
 from common.docker.image_reference import Reference, is_digest
 from common.errors import Invalid, NotFound, ShoalError, Unauthorized, Unavailable, describe
+from common.reasons import Reason
 from worker.images.registry.blob_writer import open_blob, receive
 from worker.images.registry.registry_client import Connection, bounded, complaint, refusal_of_other
 from worker.images.store import manifest as manifests
@@ -234,7 +235,9 @@ class Repository:
         if response.status in (401, 403) or code in ("NAME_UNKNOWN", "DENIED", "UNAUTHORIZED"):
             raise denied(self._reference.familiar_repository, message)
         if response.status == 404:
-            raise NotFound(f"{what} not found: {message or 'manifest unknown'}")
+            raise NotFound(
+                f"{what} not found: {message or 'manifest unknown'}", reason=Reason.IMAGE_MISSING
+            )
         raise registry_error(source.host, response.status, message, what)
 
 
@@ -245,7 +248,8 @@ def denied(name: str, why: object) -> NotFound:
     """
     return NotFound(
         f"pull access denied for {name}, repository does not exist or may require 'docker login'"
-        f"{f': {why}' if str(why) else ''}"
+        f"{f': {why}' if str(why) else ''}",
+        reason=Reason.REGISTRY_DENIED,
     )
 
 

@@ -19,6 +19,7 @@ import msgspec
 
 from common.docker.image_reference import Reference, is_digest, parse
 from common.errors import Invalid
+from common.reasons import Reason
 from worker.images.store import manifest as manifests
 from worker.images.store.content_store import Store
 from worker.images.store.index import Record
@@ -110,7 +111,8 @@ class Archive:
             raise Invalid(f"the image archive is damaged: {error}") from error
         raise Invalid(
             "the archive contains no image: it has no manifest.json or index.json (for a root "
-            "file system, use import)"
+            "file system, use import)",
+            reason=Reason.ARCHIVE_INCOMPLETE,
         )
 
     def with_aliases(self, image: ArchivedImage, aliases: Sequence[str]) -> ArchivedImage:
@@ -258,7 +260,9 @@ class Archive:
         try:
             source = self._tar.extractfile(self._members[_clean(name)])
         except (KeyError, RecursionError, tarfile.TarError) as error:
-            raise Invalid(f"the image archive lacks {name!r}") from error
+            raise Invalid(
+                f"the image archive lacks {name!r}", reason=Reason.ARCHIVE_INCOMPLETE
+            ) from error
         if source is None:
             raise Invalid(f"{name!r} in the image archive is not a file")
         return source

@@ -6,6 +6,7 @@ import msgspec
 
 from common.docker.image_reference import Reference, parse, with_tag
 from common.errors import Conflict, Invalid, NotFound
+from common.reasons import Reason
 from worker.images.store.index import Index, Record
 
 _SHORTEST_PREFIX = 2
@@ -58,7 +59,9 @@ def find(index: Index, text: str) -> Found:
             raise Invalid(f"image id {text} is ambiguous: {len(fits)} images begin so; give more")
         if fits:
             return Found(index.images[fits[0]])
-    raise NotFound(f"No such image: {reference.familiar if reference else text}")
+    raise NotFound(
+        f"No such image: {reference.familiar if reference else text}", reason=Reason.IMAGE_MISSING
+    )
 
 
 def saved(index: Index, text: str) -> list[Found]:

@@ -98,7 +98,7 @@ def test_tasks_of_a_service_are_spread_evenly_over_the_nodes(
             nodes.add(f"x-{number}-{slot}", f"n{number}", demand(build.task()))
     group = [build.task(web, slot=slot, state=TaskState.PENDING) for slot in range(count)]
     placed, reason = place(nodes, group, NOW)
-    assert (len(placed), reason) == (count, "")
+    assert (len(placed), reason.text) == (count, "")
     got = Counter(placed.values())
     after = {f"n{number}": tasks + got[f"n{number}"] for number, tasks in enumerate(before)}
     assert all(after[node] <= min(after.values()) + 1 for node in got)

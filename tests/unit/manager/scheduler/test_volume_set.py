@@ -6,8 +6,8 @@ from msgspec.structs import replace
 from common.model.node import Availability, Node
 from common.model.task import Task, TaskState
 from common.model.volume import ClusterVolume, PublishState
+from manager.scheduler.scheduler import CROWDED_OUT
 from manager.scheduler.volume_set import LINGER, Use, Users, VolumeSet, can_have
-from manager.specs.unfit_nodes import CROWDED_OUT
 from tests.support import build
 from tests.unit.manager.scheduler.test_scheduler_loop import World
 
