@@ -15,6 +15,7 @@ from common.model.alert import Alert, Told
 from common.model.caller import acting_as
 from common.model.node import Node
 from manager.alerts import news
+from manager.alerts.webhook import Delivery
 from manager.api.alerts import find_alert
 from manager.api.manager_status import Managers
 from manager.diagnosis.every_problem import every_problem
@@ -30,7 +31,7 @@ LOOKS_PER_HEARTBEAT = 4
 DIAGNOSIS_S = 120.0
 RETRY_MAX_S = 300.0  # a receiver that answers too late shows each attempt
 
-Call = Callable[[Alert, str], Awaitable[str]]  # see `webhook.call`
+Call = Callable[[Alert, str], Awaitable[Delivery]]  # see `webhook.call`
 History = Callable[[], Iterable[TimelineEntry]]
 
 
@@ -66,7 +67,7 @@ class Notifier:
         """Call the URL of an alert now. Raises Conflict if that fails, and NotFound."""
         alert = find_alert(self._store.view(), name)
         with acting_as(None):  # keep the delivery status out of the audit log
-            error = await self._send(alert, [f"This is a test of the alert {alert.name}."], None)
+            error, _ = await self._send(alert, [f"This is a test of the alert {alert.name}."], None)
         if error:
             raise Conflict(f"alert {alert.name} cannot be delivered: {error}")
 
@@ -124,23 +125,29 @@ class Notifier:
             receiver.missed = dict(islice(found.errors.items(), news.TOLD_MAX))
             if alert.error and now < receiver.retry_at:
                 return
-            if await self._send(alert, found.lines, stored):
+            delivery = await self._send(alert, found.lines, stored)
+            if delivery.error:
                 receiver.pause_s = min(2 * receiver.pause_s or LOOK_S, RETRY_MAX_S)
-                receiver.retry_at = now + receiver.pause_s
+                receiver.retry_at = max(
+                    now + receiver.pause_s,
+                    asyncio.get_running_loop().time() + delivery.retry_after_s,
+                )
                 return
         elif stored != alert.told:
             await self._store.update(partial(_note, alert, None, stored))
         self._receivers[alert.id] = _Receiver(found.told)
 
-    async def _send(self, alert: Alert, lines: Sequence[str], told: tuple[Told, ...] | None) -> str:
+    async def _send(
+        self, alert: Alert, lines: Sequence[str], told: tuple[Told, ...] | None
+    ) -> Delivery:
         node = self._store.view().get(Node, self._own_id())
         sender = node.description.hostname if node is not None else "a manager"
-        error = await self._call(alert, news.message(sender, lines))
+        error, _ = delivery = await self._call(alert, news.message(sender, lines))
         if error and error != alert.error:
             log.warning("alert %s cannot be delivered: %s", alert.name, error)
         if error != alert.error or (told is not None and not error):
             await self._store.update(partial(_note, alert, error, None if error else told))
-        return error
+        return delivery
 
 
 def _note(alert: Alert, error: str | None, told: tuple[Told, ...] | None, tx: Tx) -> None:

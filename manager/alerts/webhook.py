@@ -3,8 +3,12 @@
 import asyncio
 import contextlib
 import os
+import re
 import ssl
+from collections.abc import Mapping
+from email.utils import parsedate_to_datetime
 from http import HTTPStatus
+from typing import NamedTuple
 from urllib.parse import urlsplit
 
 import aiohttp
@@ -17,17 +21,37 @@ from common.wire.proxies import proxy_for
 TIMEOUT_S = 10.0
 # ntfy, since its version 2.10, then shows this field instead of the whole body
 _FOR_NTFY = {"X-Template": "yes", "X-Message": "{{.message}}"}
+_TEAMS = (".logic.azure.com", ".api.powerplatform.com")
+_RETRY_AFTER_MAX_S = 3600.0
 
 
-def body(text: str) -> dict[str, object]:
+class Delivery(NamedTuple):
+    error: str = ""
+    retry_after_s: float = 0.0  # the pause that the receiver has asked for
+
+
+def body(text: str, host: str = "") -> dict[str, object]:
     """Return one body for Slack and Mattermost (`text`), Discord (`content`) and ntfy."""
     # In a block of code, names become no links or mentions, except by Slack's <…>.
     block = "```\n" + text.replace("`", "'").replace("<", "\N{FULLWIDTH LESS-THAN SIGN}") + "\n```"
-    return {"text": block, "content": block, "allowed_mentions": {"parse": []}, "message": text}
+    fields: dict[str, object] = {
+        "text": block,
+        "content": block,
+        "allowed_mentions": {"parse": []},
+        "message": text,
+    }
+    if not host.endswith(_TEAMS):
+        return fields
+    # Teams accepts any body, but shows only cards. Discord has another meaning for `attachments`.
+    runs = ({"type": "TextRun", "text": line} for line in text.splitlines() if line)
+    lines = [{"type": "RichTextBlock", "inlines": [run]} for run in runs]
+    card = {"type": "AdaptiveCard", "version": "1.2", "body": lines}
+    attachment = {"contentType": "application/vnd.microsoft.card.adaptive", "content": card}
+    return fields | {"type": "message", "attachments": [attachment]}
 
 
-async def call(proxies: Proxies, alert: Alert, text: str) -> str:
-    """Post `text`, or get the URL of a heartbeat. Return why that has failed, or ""."""
+async def call(proxies: Proxies, alert: Alert, text: str) -> Delivery:
+    """Post `text`, or get the URL of a heartbeat."""
     try:
         async with (
             asyncio.timeout(TIMEOUT_S),
@@ -35,19 +59,31 @@ async def call(proxies: Proxies, alert: Alert, text: str) -> str:
             session.request(
                 "GET" if alert.is_heartbeat else "POST",
                 URL(alert.url, encoded=True),
-                json=None if alert.is_heartbeat else body(text),
+                json=None if alert.is_heartbeat else body(text, urlsplit(alert.url).hostname or ""),
                 headers=None if alert.is_heartbeat else _FOR_NTFY,
                 allow_redirects=False,
                 proxy=proxy_for(urlsplit(alert.url), proxies),
             ) as answer,
         ):
-            return _refusal(answer.status)
+            return Delivery(_refusal(answer.status), _retry_after_s(answer.headers))
     except TimeoutError:
-        return f"no answer within {TIMEOUT_S:g} seconds"
+        return Delivery(f"no answer within {TIMEOUT_S:g} seconds")
     except aiohttp.ClientConnectorError as error:
-        return f"cannot connect: {_cause(error.os_error)}"
+        return Delivery(f"cannot connect: {_cause(error.os_error)}")
     except (aiohttp.ClientError, OSError, ValueError) as error:
-        return f"no valid answer ({type(error).__name__})"
+        return Delivery(f"no valid answer ({type(error).__name__})")
+
+
+def _retry_after_s(headers: Mapping[str, str]) -> float:
+    value, parse = headers.get("Retry-After", ""), parsedate_to_datetime
+    try:
+        if re.fullmatch(r"[0-9.]+", value):
+            seconds = float(value)
+        else:
+            seconds = (parse(value) - parse(headers.get("Date", ""))).total_seconds()
+    except (ValueError, TypeError, OverflowError):
+        return 0.0
+    return min(max(seconds, 0.0), _RETRY_AFTER_MAX_S)
 
 
 def _refusal(status: int) -> str:

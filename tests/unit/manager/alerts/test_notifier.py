@@ -13,6 +13,7 @@ from common.model.alert import Alert, NewAlert
 from common.model.node import NodeState
 from manager.alerts import news, notifier
 from manager.alerts.notifier import Notifier
+from manager.alerts.webhook import Delivery
 from manager.api.alerts import Alerts
 from manager.diagnosis.every_problem import other_problems
 from manager.diagnosis.problems import Problem
@@ -27,6 +28,7 @@ class Receivers:
     def __init__(self, world):
         self.world, self.messages, self.beats, self.error = world, [], 0, ""
         self.alerts, self.running = Alerts(world.store, Ids(random.Random(2))), None
+        self.retry_after_s = 0
         self.posts = 0  # also those that have failed
 
     async def call(self, alert, text):
@@ -35,7 +37,7 @@ class Receivers:
             self.beats += 1
         elif not self.error:
             self.messages.append(text)
-        return self.error
+        return Delivery(self.error, self.retry_after_s)
 
     async def new_leader(self):
         await self.stop()
@@ -255,3 +257,12 @@ def test_very_many_errors_fit_into_one_message():
     assert "… and 1992 more" in text
     assert len(text) < 1950
     assert text.count("\n") == news.LINES_MAX + 2
+
+
+async def test_a_receiver_gets_the_pause_that_it_asks_for(heard):
+    heard.error, heard.retry_after_s = "HTTP 429", 600
+    await heard.world.node("n1", state=NodeState.DOWN)
+    await heard.after(600)
+    assert heard.posts == 1
+    heard.error = ""
+    assert len((await heard.after(200))[0]) == 1

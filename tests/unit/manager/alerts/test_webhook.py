@@ -28,7 +28,9 @@ async def server():
         if "cut" in request.path:
             request.transport.write(f"nonsense {request.path}\r\n\r\n".encode())
         status = int(request.query.get("status", 204))
-        return web.Response(status=status, text=request.path, headers={"Location": "/other"})
+        return web.Response(
+            status=status, text=request.path, headers={"Location": "/other", **request.query}
+        )
 
     app = web.Application()
     app.router.add_route("*", "/{path:.*}", handle)
@@ -38,7 +40,7 @@ async def server():
 
 
 async def call(url, text="text", **more):
-    return await webhook.call(Proxies(), Alert(id="a", name="a", url=url, **more), text)
+    return (await webhook.call(Proxies(), Alert(id="a", name="a", url=url, **more), text)).error
 
 
 async def test_a_message_is_text_for_each_receiver(server):
@@ -119,3 +121,19 @@ async def test_alerts_are_shown_without_their_secrets():
 async def test_alerts_wait_for_the_end_of_an_upgrade():
     with pytest.raises(Conflict, match=r"alerts need release 0\.4\.0"):
         await (await alerts_in(release="0.3.0")).add(NewAlert(url="https://chat.test/"))
+
+
+@pytest.mark.parametrize(
+    ("value", "seconds"),
+    [("120", 120), ("9" * 500, 3600), ("soon", 0), ("1+Jan+2030+00:01:00+GMT", 60)],
+)
+async def test_retry_after_is_read(server, value, seconds):
+    query = f"status=429&Retry-After={value}&Date=1+Jan+2030+00:00:00+GMT"
+    alert = Alert(id="a", name="a", url=f"http://127.0.0.1:{server.port}/?{query}")
+    assert (await webhook.call(Proxies(), alert, "text")).retry_after_s == seconds
+
+
+def test_only_teams_gets_a_card():
+    [card] = webhook.body("db is down", "x.environment.api.powerplatform.com")["attachments"]
+    assert card["content"]["body"][0]["inlines"][0]["text"] == "db is down"
+    assert "attachments" not in webhook.body("db is down", "chat.test")
