@@ -41,11 +41,17 @@ def check_address(address: str) -> None:
 
 
 def with_credentials(
-    known: Repository, *, ssh_key: str | None, known_hosts: str | None, cacert: str | None
+    known: Repository,
+    *,
+    ssh_key: str | None,
+    known_hosts: str | None,
+    cacert: str | None,
+    guards_key: bool = False,
 ) -> Repository:
     """Return `known` with the credentials that the user gives; the others stay as they are.
 
-    The arguments are names of files. Raises CliError if something is missing or cannot be used.
+    The arguments are names of files. With `guards_key`, another S3 key has to be confirmed. Raises
+    CliError if something is missing or cannot be used.
     """
     host, is_s3 = _sftp_host(known.address), known.address.startswith("s3:")
     if not host and (ssh_key is not None or known_hosts is not None):
@@ -55,7 +61,7 @@ def with_credentials(
             raise CliError("--cacert is only for an address that begins with s3:")
         known = replace(known, ca_certificate=_certificates(cacert))
     if is_s3:
-        return _with_s3_key(known)
+        return known if guards_key and _keeps_key(known) else _with_s3_key(known)
     if not host:
         return known
     if ssh_key is not None:
@@ -68,6 +74,19 @@ def with_credentials(
     if known_hosts is not None or not known.known_hosts:
         known = replace(known, known_hosts=_host_keys(host, known_hosts))
     return known
+
+
+def _keeps_key(known: Repository) -> bool:
+    """Whether to ignore the variables, which may have a personal key. Raises CliError."""
+    if os.environ.get("AWS_ACCESS_KEY_ID", "").strip() in ("", known.access_key_id):
+        return not any(map(os.environ.get, ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")))
+    differs = "AWS_ACCESS_KEY_ID is another key than the one that the backups use"
+    if not sys.stdin.isatty():
+        raise CliError(
+            f"{differs}. To give it to all nodes, add --replace-key; to keep theirs, unset "
+            f"{_S3_VARIABLES}"
+        )
+    return not click.confirm(f"{differs}. Give it to all nodes?", err=True)
 
 
 def _with_s3_key(known: Repository) -> Repository:

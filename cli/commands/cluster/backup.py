@@ -62,10 +62,22 @@ def backup() -> None:
     help="File with the SFTP server's host key (default: as before, or ~/.ssh/known_hosts).",
 )
 @click.option("--cacert", metavar="FILE", help="CA certificate of an S3 server with a private CA.")
+@click.option(
+    "--replace-key",
+    is_flag=True,
+    help="Do not ask before the S3 key in the variables replaces the stored one.",
+)
 @click.argument("address")
 @pass_client
 def enable(
-    client: Client, /, file: str, schedule: str, keep: str, address: str, **files: str | None
+    client: Client,
+    /,
+    file: str,
+    schedule: str,
+    keep: str,
+    replace_key: bool,
+    address: str,
+    **files: str | None,
 ) -> None:
     """Back up everything now, and then each night.
 
@@ -89,7 +101,9 @@ def enable(
     in_file = read_kit(file) if os.path.exists(file) else None
     in_cluster = _kit_of_cluster(client)
     known = choose_kit(address, file, in_file, in_cluster, random.SystemRandom())
-    kit = replace(known, repository=with_credentials(known.repository, **files))
+    guards_key = known is in_cluster and not replace_key
+    repository = with_credentials(known.repository, guards_key=guards_key, **files)
+    kit = replace(known, repository=repository)
     kit_text(kit)  # refuses credentials that could not be written afterwards
     if in_file is None:
         # From the next request on, the repository may have this password.
@@ -105,6 +119,8 @@ def enable(
             "give --kit another file"
         ) from error
     write_kit(file, kit)
+    if known is in_cluster and (kit != known or in_file not in (None, kit)):
+        say(f"the kit {file} has changed; replace each copy that you keep of it")
     try:
         follow_steps(client, f"{_PATH}/run", {})
     except CliError as error:

@@ -263,3 +263,16 @@ def test_ls_shows_versions_as_restore_takes_them(daemon):
     daemon.answers["/versions"] = [[one]]
     template = "{{.Name}} {{.Version}} {{.Size}} {{.Snapshot}}"
     assert shoal("ls", "db", "--format", template) == "data 2026-03-01T03:00:00Z 5B abababab\n"
+
+
+def test_the_key_of_a_shell_does_not_replace_that_of_the_backups(daemon):
+    enable(secret="right")
+    before, words = daemon.kit, ["backup", "enable", S3, "--kit=kit", "--keep=14d"]
+    region = {"AWS_DEFAULT_REGION": "elsewhere"}
+    assert "changed" not in CliRunner().invoke(entry.shoal, words, env=region).output
+    env = {"AWS_ACCESS_KEY_ID": "personal", "AWS_SECRET_ACCESS_KEY": "right"}
+    assert "add --replace-key" in str(CliRunner().invoke(entry.shoal, words, env=env).exception)
+    assert daemon.kit == read_kit("kit") == before
+    shown = CliRunner().invoke(entry.shoal, [*words, "--replace-key"], env=env).output
+    assert "the kit kit has changed" in shown
+    assert daemon.kit.repository.access_key_id == "personal"
