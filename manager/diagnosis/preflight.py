@@ -4,6 +4,7 @@ Nodes that are down or drained count too: they may be back before a task needs t
 """
 
 import dataclasses
+import difflib
 import json
 from collections.abc import Iterator, Sequence
 
@@ -244,10 +245,19 @@ def _risks(view: View, nodes: _Nodes, spec: ServiceSpec) -> Iterator[str]:
     for mount in local_volumes.volume_mounts(spec.task_template) if not restricted_caller() else ():
         is_external = not (mount.volume_options and STACK in mount.volume_options.labels)
         if is_external and "{{" not in mount.source and not records.get(view, mount.source).copies:
+            names = (one.id for one in records.every(view) if one.copies and not one.is_path)
+            similar = _similar_names(mount.source, [*names])
             yield (
                 f"{spec.name}: no node has the external volume {mount.source}, so it starts empty; "
                 "if it should have data, correct its name:"
+                + (f" (similar volumes: {', '.join(similar)})" if similar else "")
             )
+
+
+def _similar_names(name: str, names: list[str]) -> list[str]:
+    """Return up to three of `names`: with a stack's name in front, or with a typing error."""
+    prefixed = (one for one in names if one.endswith(f"_{name}"))
+    return [*dict.fromkeys([*prefixed, *difflib.get_close_matches(name, names)])][:3]
 
 
 def _socket_node(view: View, stack: str) -> str:
