@@ -27,6 +27,7 @@ def warnings(view: View, service: Service) -> list[str]:
     """Return warnings for the user who has just created or changed `service`."""
     return [
         *_backup_warnings(view, service),
+        *_stopped_run_warnings(view, service),
         *backup_labels.warnings(service.spec),
         *_order_warnings(view, service),
         *_gap_warnings(view, service),
@@ -155,6 +156,20 @@ def _spec_warnings(spec: ServiceSpec) -> list[str]:
                 "raise the limit"
             )
     return found
+
+
+def _stopped_run_warnings(view: View, service: Service) -> list[str]:
+    status, schedule = service.job_status, extensions.parse_stored(service.spec).schedule
+    if status is None or schedule is None or schedule.overlap != "forbid":
+        return []
+    return [
+        f"{service.spec.name} was still running (task {task.id}); that run is stopped, and a new "
+        "one starts"
+        for task in view.find(Task, service_id=service.id)
+        if task.status.state.on_node
+        and task.job_iteration is not None
+        and task.job_iteration.index < status.replacing
+    ][:1]
 
 
 def _backup_warnings(view: View, service: Service) -> list[str]:
