@@ -18,6 +18,9 @@ async def make_key(store: Store, new_key: Callable[[], str], *, rotate: bool) ->
             return cluster.backup_key
         return tx.put(replace(cluster, backup_key=new_key())).backup_key
 
+    # A manager without a leader still writes backups, so it has to show their key.
+    if not rotate and (key := _cluster(store.view()).backup_key):
+        return key
     return await store.update(write)
 
 

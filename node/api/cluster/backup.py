@@ -36,7 +36,7 @@ class BackupRoutes:
     def routes(self) -> list[Route]:
         return [
             Route("GET", "/shoal/swarm/backup", self.backup),
-            Route("POST", "/shoal/swarm/backup-key", self.key, on_leader=True),
+            Route("POST", "/shoal/swarm/backup-key", self.key, on_leader=True, stale=True),
             Route("POST", "/shoal/swarm/restore", self.restore),
         ]
 
