@@ -240,3 +240,14 @@ async def test_more_completions_wait_for_the_next_run(world: World) -> None:
     await until(world.store, lambda _: 1 in runs(world), "the next run")
     assert runs(world) == {0: 2, 1: 3}
     assert status(world, service).skipped_at is None
+
+
+@pytest.mark.parametrize("overlap", ["forbid", "allow"])
+async def test_a_forced_run_says_that_it_stops_another(world: World, overlap: str) -> None:
+    world.agents.works_s = 100
+    service, said = await job(world, "@yearly", overlap=overlap), []
+    for number, pause_s in enumerate((10, 1000, 0), 1):
+        await world.update(service, task={"force_update": number})
+        said.append("that run is stopped" in "".join(world.services.warnings(service.id)))
+        await asyncio.sleep(pause_s)
+    assert said == [False, overlap == "forbid", False]

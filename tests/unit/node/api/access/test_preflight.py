@@ -9,6 +9,7 @@ import pytest
 
 from common.compose import project, stack
 from common.model.host_paths import NodePaths
+from common.model.volume import CopyState, VolumeCopy, VolumeRecord
 
 PATH = "/shoal/stacks/app/deployments"
 # Keys of a service, each with words of its problem
@@ -135,3 +136,11 @@ async def test_a_dropped_route_is_a_risk_unless_another_service_takes_it(api):
     (risk,) = (await check(api, ""))["Risks"]
     assert "app_s0 loses its route a.test" in risk
     assert (await check(api, "", routed))["Risks"] == []
+
+
+async def test_a_missing_external_volume_names_similar_ones(api):
+    copies = (VolumeCopy(node_id="n1", state=CopyState.USED),)
+    names = "warehouse_gone", "gnoe", "uploads"
+    await api.store.update(lambda tx: [tx.put(VolumeRecord(id=n, copies=copies)) for n in names])
+    found = await check(api, "volumes: ['gone:/data']")
+    assert "(similar volumes: warehouse_gone, gnoe)" in json.dumps(found)
