@@ -67,6 +67,7 @@ def make_agent(
         proxy=handlers.proxy,
         sockets=handlers.sockets,
         project_directory=worker.agent_directory / "project",
+        archive=worker.log_archive,
         is_backend=worker.networks.is_backend,
     )
     description.task_warnings = executor.warnings

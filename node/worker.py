@@ -18,6 +18,7 @@ from worker.background_tasks import BackgroundTasks
 from worker.builder.build_service import Builds
 from worker.engine.config.runtimes import Runtimes
 from worker.engine.engine import Engine
+from worker.engine.logs.archive import LogArchive
 from worker.engine.model.container import Container
 from worker.images.cleaner import ImageCleaner
 from worker.images.image_service import Images
@@ -76,6 +77,9 @@ class Worker:
         self.route_counters: Callable[[], Awaitable[list[RouteCounters]]] | None = None
         self.boot_id = ""  # see `node.host.node_description.boot_id`
         self.agent_directory = config.state_dir / "agent"  # directory of the agent's database
+        self.log_archive = LogArchive(
+            self.agent_directory / "logs", config.state_dir / "containers", clock
+        )
         self.cluster_volumes = (
             config.state_dir / "csi"
         )  # directory with the state of cluster volumes
@@ -99,6 +103,7 @@ class Worker:
             background = BackgroundTasks()
             stack.push_async_callback(background.close)
             background.start(self.cleaner.run(), "removing old images")
+            background.start(self.log_archive.run(), "removing old logs")
             background.start(self.disk.run(), "watching the disk")
             background.start(self._follow_name_servers(), "following resolv.conf")
             background.start(self.machine.run(), "watching the machine")

@@ -252,6 +252,9 @@ class Client:
             return TlsConnection(host.strip("[]"), int(port), self.tls, timeout_s)
         return TcpConnection(host.strip("[]"), int(port), timeout_s)
 
+    def choose_again(self) -> None:
+        """If the user has named several managers, change to one that answers and has a leader."""
+
     def _check_change(self, path: str) -> None:
         """Raise CliError if no request that changes something may be sent to `path`."""
         self.check_shoal()

@@ -1,7 +1,8 @@
 """Chooses one of several managers, as in SHOAL_HOST=ssh://m1,ssh://m2,ssh://m3.
 
 The choice is made once, by pings, before the command's first request. So no request is ever sent to
-two managers, and all answers of a command come from one node.
+two managers, and all answers of a command come from one node. Only commands that follow something
+choose again.
 """
 
 import queue
@@ -54,6 +55,13 @@ class Managers(Client):
 
     def connection(self, timeout_s: float | None = TIMEOUT_S) -> Connection:
         return self._choice().connection(timeout_s)
+
+    def choose_again(self) -> None:
+        with self._lock:
+            found, _ = _first(sorted(self._clients, key=lambda one: one is not self._chosen))
+            if found is not None and found is not self._chosen:
+                self._warn(f"Warning: using {found.host} instead of {self.host}")
+                self._chosen, self.host = found, found.host
 
     def _check_change(self, path: str) -> None:
         if self._choice().host != self.hosts[0] and _OF_ONE_NODE.match(path):

@@ -5,6 +5,7 @@ The lines of several logs are mixed, as by `docker compose logs`.
 
 from __future__ import annotations
 
+import datetime as dt
 import heapq
 import itertools
 import os
@@ -13,6 +14,7 @@ import re
 import sys
 import threading
 from collections.abc import Iterable, Iterator
+from time import monotonic
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
@@ -20,7 +22,8 @@ import click
 from cli.daemon.client import Client
 from cli.daemon.connection import Response
 from cli.daemon.errors import ApiError, CliError, HttpError, if_found
-from cli.output.format import counted, printable
+from cli.daemon.following import follow
+from cli.output.format import counted, listed, printable
 from cli.output.logs import frames, moment
 from cli.output.safe_terminal import draw
 from cli.output.streams import end_with_reader
@@ -31,7 +34,8 @@ if TYPE_CHECKING:
 # The text that managers add before a line if the request has `details`.
 _ORIGIN = re.compile(
     r"com\.docker\.swarm\.node\.id=(\w*),com\.docker\.swarm\.service\.id=(\w*),"
-    r"com\.docker\.swarm\.task\.id=(\w*)\S* "
+    r"com\.docker\.swarm\.task\.id=(\w*)(?:,shoal\.task\.name=([\w.-]+))?"
+    r"(?:,shoal\.mark=(\d+)-(\d+))?\S* "
 )
 _COLOURS = ("cyan", "yellow", "green", "magenta", "blue", "bright_cyan", "bright_yellow")
 _TIME = re.compile(r"\d{4}-\d\d-\d\dT[\d:.]+Z ")
@@ -42,7 +46,8 @@ _WAITING_MAX = 1000
 _SORTED = 10_000
 _SHORT = 500  # maximum length of a log line in an error message
 _FILTER_MAX = 100  # number of services in one request, whose address has a limited length
-_ENDED = ("complete", "shutdown", "failed", "rejected", "orphaned", "remove")
+_MARKS_MAX = 100  # the same for tasks
+_ENDED = ("complete", "shutdown", "failed", "rejected", "orphaned", "remove", "ended")
 _COLOUR = re.compile(r"\x1b\[[0-9;]*m")
 
 
@@ -90,10 +95,15 @@ class Names:
         self._known: dict[str, str] = {}
         self._tasks: dict[str, Task] = {}
         self._hostnames: dict[str, str] = {}
+        self.down: set[str] = set()  # names of the nodes that were down at a lookup
 
     def learn(self, tasks: Iterable[Task]) -> None:
         """Remember `tasks`, which saves a request for each."""
         self._tasks |= {task["ID"]: task for task in tasks}
+
+    def learn_deleted(self, node_id: str, service_id: str, task_id: str, name: str) -> None:
+        task = {"Name": name, "NodeID": node_id, "ServiceID": service_id}
+        self._tasks.setdefault(task_id, task | {"Status": {"State": "ended"}})
 
     def __call__(self, task_id: str) -> str:
         """Return the readable name of the task with this id."""
@@ -106,6 +116,8 @@ class Names:
             self._hostnames[node_id] = node_id[:12]  # if the node has been removed
             for node in self._client.get("/nodes"):
                 self._hostnames[node["ID"]] = node.get("Description", {}).get("Hostname", "")
+                if node.get("Status", {}).get("State") == "down":
+                    self.down.add(self._hostnames[node["ID"]])
         return self._hostnames[node_id]
 
     def _ask(self, task_id: str) -> str:
@@ -114,7 +126,7 @@ class Names:
             if task is None or not task.get("NodeID"):
                 task = self._client.get(f"/tasks/{task_id}")
             host = self._hostname(task["NodeID"]) if self._resolves else task["NodeID"]
-        except ApiError:
+        except (CliError, OSError, HttpError):
             return task_id[:12]
         place = task.get("Name", task_id).rsplit(".", 1)[0]
         if self._resolves:
@@ -177,11 +189,15 @@ def show_logs(client: Client, refs: tuple[str, ...], query: LogQuery, name: Name
         click.echo(f"Note: --tail leaves out {counted(len(hidden), 'earlier task')}", err=True)
     errors: list[str] = []
     numbers = itertools.count()
+    starts: dict[str, str] = {}  # the time of each log's first line
 
     def read(ref: str, log: _Log) -> Iterator[Line]:
         try:
-            path = f"/{log.kind}/{log.id}/logs"
-            for time, stream, task_id, text in _lines(client, path, log.tty, asked):
+            connect = _Reader(client, log, asked, name, archived=not is_recent).connect
+            lines = follow(client, f"the log of {ref}", connect) if query.follow else connect()
+            for time, stream, task_id, text in lines:
+                if time:
+                    starts[ref] = min(starts.get(ref, time), time)
                 if task_id not in hidden or log.kind == "tasks":
                     yield Line(time, next(numbers), stream, task_id, text)
         except (CliError, OSError, HttpError) as error:
@@ -198,8 +214,21 @@ def show_logs(client: Client, refs: tuple[str, ...], query: LogQuery, name: Name
         before = prefixes.before(name(line.task_id)) if name and line.task_id else ""
         end = "" if line.text.endswith("\n") else "\n"
         draw(f"{time}{before}{line.text}{end}", nl=False, err=line.stream == 2, color=True)
+    if name and starts and not query.tail.isdecimal():
+        click.echo(printable(_beginnings(starts, sorted(name.down))), err=True)
     if errors:
         raise CliError("\nError: ".join(errors))
+
+
+def _beginnings(starts: dict[str, str], down: list[str]) -> str:
+    """Return the note that says where each log begins, in local time."""
+    minutes: dict[str, list[str]] = {}
+    for ref in sorted(starts, key=starts.__getitem__):
+        start = dt.datetime.fromisoformat(starts[ref].strip()).astimezone()
+        minutes.setdefault(f"{start:%Y-%m-%d %H:%M}", []).append(ref)
+    each = [f"{at} ({listed(refs)})" if len(minutes) > 1 else at for at, refs in minutes.items()]
+    missing = f"; any lines on {listed(down)} (down) are missing" if down else ""
+    return f"Note: these logs begin at {', '.join(each)}{missing}"
 
 
 def superseded(tasks: Iterable[Task]) -> set[str]:
@@ -229,11 +258,11 @@ def last_lines(client: Client, task: Task, count: int) -> list[str]:
 
     If the log cannot be read, such as when the node is down, a last line says so.
     """
-    tty = _has_terminal(task["Spec"])
+    log = _Log("tasks", task["ID"], _has_terminal(task["Spec"]))
     query = LogQuery(follow=False, tail=str(count), timestamps=False, since="", until="")
     found = []
     try:
-        for *_, text in _lines(client, f"/tasks/{task['ID']}/logs", tty, query, patient=False):
+        for *_, text in _Reader(client, log, query).connect(patient=False):
             found.append(text.rstrip())
     except (CliError, OSError, HttpError) as error:
         found.append(f"(the log cannot be read: {error})")
@@ -272,34 +301,70 @@ def _has_terminal(spec: dict[str, Any]) -> bool:
     return bool((spec.get("ContainerSpec") or {}).get("TTY"))
 
 
-def _lines(
-    client: Client, path: str, tty: bool, query: LogQuery, *, patient: bool = True
-) -> Iterator[tuple[str, int, str, str]]:
-    """Yield time, stream, task id and text of each line of a log.
+class _Reader:
+    """Reads a log. Each connection continues where the previous one has ended."""
 
-    With `patient`, there is no time limit. Raises CliError, OSError and HttpError.
-    """
-    wishes: dict[str, Any] = {
-        "stdout": True,
-        "stderr": True,
-        "follow": query.follow,
-        "tail": query.tail,
-        "timestamps": query.timestamps,
-        "since": query.since or None,
-        "until": query.until or None,
-        "details": True,
-    }
-    response = client.open("GET", path, query=wishes)
-    if patient:
-        response.remove_time_limit()
-    for stream, data in _unframed(response) if tty else frames(response):
-        text = data.decode(errors="replace")
-        found = _TIME.match(text) if query.timestamps else None
-        time = found[0] if found else ""
-        text = text[len(time) :]
-        origin = _ORIGIN.match(text)
-        task_id = origin[3] if origin else ""
-        yield time, stream, task_id, text[origin.end() :] if origin else text
+    def __init__(
+        self,
+        client: Client,
+        log: _Log,
+        query: LogQuery,
+        names: Names | None = None,
+        *,
+        archived: bool = False,
+    ) -> None:
+        self._client, self._log, self._query, self._names = client, log, query, names
+        self._archived = archived
+        self._began_s: float | None = None
+        self._marks: dict[str, tuple[int, int]] = {}  # task id -> place of its last line
+
+    def connect(self, *, patient: bool = True) -> Iterator[tuple[str, int, str, str]]:
+        """Return time, stream, task id and text of each line.
+
+        With `patient`, there is no time limit. Raises CliError, OSError and HttpError.
+        """
+        query = self._query
+        wishes: dict[str, Any] = {
+            "stdout": True,
+            "stderr": True,
+            "follow": query.follow,
+            "tail": query.tail,
+            "timestamps": query.timestamps,
+            "since": query.since or None,
+            "until": query.until or None,
+            "details": True,
+            "archived": self._archived or None,
+            "marks": query.follow or None,
+        }
+        if self._began_s is None:
+            self._began_s = monotonic()
+        else:
+            newest = heapq.nlargest(_MARKS_MAX, self._marks.items(), key=lambda item: item[1])
+            wishes["after"] = [f"{id}:{time}-{count}" for id, (time, count) in newest]
+            wishes["late"] = f"{monotonic() - self._began_s:.6f}"
+        response = self._client.open("GET", f"/{self._log.kind}/{self._log.id}/logs", query=wishes)
+        if patient:
+            response.remove_time_limit()
+        return self._lines(response)
+
+    def _lines(self, response: Response) -> Iterator[tuple[str, int, str, str]]:
+        shown = self._marks.copy()  # tasks that the request had no room for are sent again
+        for stream, data in _unframed(response) if self._log.tty else frames(response):
+            text = data.decode(errors="replace")
+            found = _TIME.match(text) if self._query.timestamps else None
+            time = found[0] if found else ""
+            if (origin := _ORIGIN.match(text, len(time))) is None:
+                yield time, stream, "", text[len(time) :]
+                continue
+            node_id, service_id, task_id, name, mark_ns, count = origin.groups()
+            if mark_ns:
+                if (mark := (int(mark_ns), int(count))) <= shown.get(task_id, (0, 0)):
+                    continue
+                shown.pop(task_id, None)  # the node's clock may be set back later
+                self._marks[task_id] = mark
+            if name and self._names:
+                self._names.learn_deleted(node_id, service_id, task_id, name)
+            yield time, stream, task_id, text[origin.end() :]
 
 
 def _unframed(response: Response) -> Iterator[tuple[int, bytes]]:

@@ -25,6 +25,7 @@ _LIST = "shoal system df --verbose"
 _KINDS = {
     "images": _Kind("images", "shoal image prune --all"),
     "logs": _Kind("logs of containers", _LIST),
+    "agent/logs": _Kind("logs of deleted tasks"),
     "containers": _Kind("files of containers", _LIST),
     "volumes": _Kind("volumes", _LIST),
     "copies": _Kind("temporary copies of volumes"),

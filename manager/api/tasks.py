@@ -119,10 +119,6 @@ class Tasks:
             key=lambda task: (-task.status.state.rank, task.slot, task.created_at, task.id),
         )
 
-    def peek(self, id: str) -> Task | None:
-        """Return the task with this id, or None."""
-        return self._store.view().get(Task, id)
-
 
 def _by_id(view: View, filters: Filters) -> Filters:
     """Return `filters` with ids in place of service and node names. Raises NotFound and Invalid."""

@@ -10,6 +10,8 @@ answer within `ANSWER_S` seconds, unless the route is `endless`.
 
 import asyncio
 import json
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Protocol
 
 import aiohttp
@@ -116,7 +118,7 @@ async def forward(
                     "do this; install this release there, too",
                     reason=Reason.UNKNOWN_ROUTE,
                 )
-            return await _relay(request, answer, begun)
+            return await _relay(request, answer, begun, partial(_is_replaced, manager, leader))
 
 
 async def _ask(
@@ -163,8 +165,19 @@ def caller_header() -> dict[str, str]:
     return {} if caller is None else {CALLER_HEADER: json.dumps(to_builtins(caller))}
 
 
+async def _is_replaced(manager: Sender, leader: str) -> bool:
+    try:
+        await manager.wait_leader(0)
+    except Unavailable:
+        return False
+    return (manager.leader_address or manager.address) != leader
+
+
 async def _relay(
-    request: web.Request, answer: aiohttp.ClientResponse, begun: bytes
+    request: web.Request,
+    answer: aiohttp.ClientResponse,
+    begun: bytes,
+    is_replaced: Callable[[], Awaitable[bool]],
 ) -> web.StreamResponse:
     """Send `answer` to the client. `begun` is the part of its body that was already read."""
     response = web.StreamResponse(status=answer.status, reason=answer.reason)
@@ -175,7 +188,7 @@ async def _relay(
     await response.prepare(request)
     try:
         await response.write(begun)
-        while part := await _next(request, answer.content):
+        while part := await _next(request, answer.content, is_replaced):
             await response.write(part)
         await response.write_eof()
     except (ConnectionError, aiohttp.ClientError):
@@ -185,13 +198,18 @@ async def _relay(
     return response
 
 
-async def _next(request: web.Request, content: aiohttp.StreamReader) -> bytes:
+async def _next(
+    request: web.Request, content: aiohttp.StreamReader, is_replaced: Callable[[], Awaitable[bool]]
+) -> bytes:
     """Return the next part of the answer, or b"" at its end.
 
-    Raises ConnectionError when the client has disconnected.
+    Raises ConnectionError when the client has disconnected, or follows a replaced leader, which
+    may have lost its power and never closes the connection.
     """
     while True:
         async with at_most(_CHUNK_LOOK_S):
             return await content.readany()
         if is_disconnected(request):
             raise ConnectionResetError("the client has disconnected")
+        if request.method == "GET" and request.get(IS_ENDLESS) and await is_replaced():
+            raise ConnectionResetError("another manager leads now")

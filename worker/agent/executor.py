@@ -43,6 +43,7 @@ from worker.agent.task_states import ObservedContainer, VolumeUser
 from worker.engine.config.device_requests import add_assigned_resources
 from worker.engine.exec import ExecConfig, ExecFailed
 from worker.engine.logs import options
+from worker.engine.logs.archive import LogArchive
 from worker.engine.logs.logs import LogQuery
 from worker.engine.stdio import NullStdio, Pipes
 from worker.lasting_failures import LastingFailures
@@ -140,7 +141,7 @@ class Executor(Protocol):
         ...
 
     async def remove(self, task_id: str) -> None:
-        """Remove the container, its log and its anonymous volumes. Kill it first if it runs.
+        """Remove the container and its anonymous volumes, and archive its log. Kill it if it runs.
 
         A container with corrupt files is kept for the user, but no longer belongs to the task. The
         task's API socket is closed even if there is no container.
@@ -149,6 +150,10 @@ class Executor(Protocol):
 
     def logs(self, task_id: str, request: LogRequest) -> AsyncGenerator[LogLine, None]:
         """Yield the log lines of the container."""
+        ...
+
+    def archived_logs(self, request: LogRequest) -> AsyncGenerator[LogLine, None]:
+        """Yield the log lines of the removed containers of the service `request.archive_of`."""
         ...
 
     async def usage(self, task_id: str) -> TaskUsage | None:
@@ -184,6 +189,7 @@ class EngineExecutor:
         sockets: ApiSockets,
         project_directory: Path,
         is_backend: Callable[[str], bool] = lambda task_id: False,
+        archive: LogArchive | None = None,
     ) -> None:
         """Create an executor that uses this node's container engine.
 
@@ -204,6 +210,7 @@ class EngineExecutor:
         self._sockets = sockets
         self._projects = ProjectMounts(project_directory, engine, images)
         self._is_backend = is_backend
+        self._archive = archive
         self._containers: dict[str, str] | None = None  # task id -> container id
         self._proven: dict[str, object] = {}  # service id -> what last started or was tried here
         self._failed_stops = LastingFailures()
@@ -393,24 +400,40 @@ class EngineExecutor:
         await self.release(task_id)
         container = self._find(task_id)
         if container is not None:
+            await self._archive_log(container)
             with contextlib.suppress(NotFound):
                 await self._engine.remove(container.id, force=True, volumes=True)
         self._known.pop(task_id, None)
         await self._sockets.remove(task_id)
         await self._projects.remove(task_id)
 
-    async def logs(self, task_id: str, request: LogRequest) -> AsyncGenerator[LogLine, None]:
-        query = LogQuery(
-            follow=request.follow,
-            stdout=request.stdout,
-            stderr=request.stderr,
-            since_ns=request.since_ns,
-            until_ns=request.until_ns,
-            tail=request.tail,
-            late_ns=request.late_ns,
-            after=request.after.get(task_id),
+    async def _archive_log(self, container: "Container") -> None:
+        # Only a task of `stack run` has `stdin_once`. Its output, such as a dump, is its client's.
+        if self._archive is None or container.config.stdin_once:
+            return
+        labels = container.config.labels or {}
+        service_id, name = (
+            labels.get(f"com.docker.swarm.{key}") for key in ("service.id", "task.name")
         )
-        id = self._must_find(task_id)
+        if service_id and name and options.readable(container.host_config.log_config):
+            await self._archive.keep(service_id, name, container.id)
+
+    async def archived_logs(self, request: LogRequest) -> AsyncGenerator[LogLine, None]:
+        if self._archive is None:
+            return
+        for name in await self._archive.find(request.archive_of, request.since_ns):
+            task_id = name.rpartition(".")[2]
+            if task_id in request.task_ids and self._find(task_id):
+                continue  # its removal is not finished
+            read = functools.partial(self._archive.read, request.archive_of, name)
+            query, is_proxy = _log_query(task_id, request), name.startswith(f"{routes.PROXY}.")
+            lines = log_lines.without_noise(read, query) if is_proxy else read(query)
+            async with contextlib.aclosing(lines):
+                async for line in lines:
+                    yield LogLine(task_id=task_id, task_name=name, **msgspec.structs.asdict(line))
+
+    async def logs(self, task_id: str, request: LogRequest) -> AsyncGenerator[LogLine, None]:
+        id, query = self._must_find(task_id), _log_query(task_id, request)
         record = self._engine.find(id).record
         details, read = options.details(record), functools.partial(self._engine.streams.logs, id)
         is_proxy = (record.config.labels or {}).get("com.docker.swarm.service.name") == routes.PROXY
@@ -512,6 +535,19 @@ class _EngineProcess:
         await self._engine.execs.wait(self._exec_id)
         code: int | None = self._engine.execs.inspect(self._exec_id)["ExitCode"]
         return code
+
+
+def _log_query(task_id: str, request: LogRequest) -> LogQuery:
+    return LogQuery(
+        follow=request.follow,
+        stdout=request.stdout,
+        stderr=request.stderr,
+        since_ns=request.since_ns,
+        until_ns=request.until_ns,
+        tail=-1 if task_id in request.after else request.tail,
+        late_ns=request.late_ns,
+        after=request.after.get(task_id),
+    )
 
 
 def task_usage(task_id: str, sample: Mapping[str, Any]) -> TaskUsage:

@@ -45,7 +45,7 @@ class LogSender:
         self._lines: deque[LogLine] = deque()
         self._bytes = 0
         self._moved = asyncio.Condition()
-        self._readers = 0
+        self._is_read = False
 
     def take(self, message: ToAgent) -> None:
         """Handle a message of the manager about this request."""
@@ -56,14 +56,27 @@ class LogSender:
     async def run(self) -> None:
         """Send all lines. Then send a `LogEnd`, which contains the errors if there were any."""
         errors: list[str] = []
-        self._readers = len(self._request.task_ids)
         async with asyncio.TaskGroup() as group:
-            for task_id in self._request.task_ids:
-                group.create_task(self._read(task_id, errors))
+            group.create_task(self._read_all(errors))
             while lines := await self._next_chunk():
                 await self._credit.acquire()
                 await self._send(LogChunk(request_id=self._request.request_id, lines=lines))
         await self._send(LogEnd(request_id=self._request.request_id, error="; ".join(errors)))
+
+    async def _read_all(self, errors: list[str]) -> None:
+        if self._request.archive_of:  # first, because its lines are the oldest
+            try:
+                async with contextlib.aclosing(self._executor.archived_logs(self._request)) as old:
+                    async for line in old:
+                        await self._put(line)
+            except OSError as error:
+                errors.append(describe(error))
+        async with asyncio.TaskGroup() as group:
+            for task_id in self._request.task_ids:
+                group.create_task(self._read(task_id, errors))
+        async with self._moved:
+            self._is_read = True
+            self._moved.notify_all()
 
     async def _read(self, task_id: str, errors: list[str]) -> None:
         try:
@@ -84,10 +97,6 @@ class LogSender:
                     await self._put(line)
         except (ShoalError, OSError) as error:
             errors.append(describe(error))
-        finally:
-            self._readers -= 1
-            async with self._moved:
-                self._moved.notify_all()
 
     async def _put(self, line: LogLine) -> None:
         async with self._moved:
@@ -99,7 +108,7 @@ class LogSender:
     async def _next_chunk(self) -> tuple[LogLine, ...]:
         """Return the next log lines; an empty tuple at the end of the logs."""
         async with self._moved:
-            await self._moved.wait_for(lambda: bool(self._lines) or not self._readers)
+            await self._moved.wait_for(lambda: bool(self._lines) or self._is_read)
             taken: list[LogLine] = []
             size = 0
             while self._lines and size < CHUNK_BYTES:

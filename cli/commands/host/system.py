@@ -1,9 +1,17 @@
 """Implements `shoal events` and `shoal system`."""
 
+import json
+import time
+from collections import deque
+from collections.abc import Iterable, Iterator
+from typing import Any
+
 import click
 
 from cli.commands.lazy import LazyCommands
 from cli.daemon.client import Client
+from cli.daemon.errors import HttpError
+from cli.daemon.following import follow
 from cli.flags import types
 from cli.output import format as fmt
 from cli.output.command import filter_option, pass_client, text_option
@@ -37,7 +45,7 @@ def events(client: Client, since: str, until: str, output: str, wanted: tuple[st
         "filters": types.filters(wanted),
     }
     end_with_reader()
-    for event in client.objects("GET", "/events", query=query):
+    for event in _events(client, query):
         if output != "text":
             fmt.show_one(event, output)
             continue
@@ -50,6 +58,36 @@ def events(client: Client, since: str, until: str, output: str, wanted: tuple[st
             f"{actor['ID']} "
             f"({attributes})"
         )
+
+
+def _events(client: Client, query: dict[str, object]) -> Iterator[dict[str, Any]]:
+    """Yield events. Each manager has those of the cluster, so another one can take over."""
+    if len(client.hosts) == 1:
+        return client.objects("GET", "/events", query=query)
+    recent = deque[dict[str, Any]](maxlen=100)
+
+    def read(lines: Iterable[bytes], shown: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
+        for event in map(json.loads, filter(bytes.strip, lines)):
+            query["since"] = "{}.{:09}".format(*divmod(event["timeNano"] + 1, fmt.SECOND_NS))
+            if not any(_is_same(event, earlier) for earlier in shown):
+                recent.append(event)
+                yield event
+        if not query["until"]:
+            raise HttpError("the daemon has stopped")
+
+    def connect() -> Iterator[dict[str, Any]]:
+        response = client.open("GET", "/events", query=query)
+        response.remove_time_limit()
+        query["since"] = query["since"] or f"{time.time():.6f}"
+        return read(response, [*recent])
+
+    return follow(client, "the stream of events", connect)
+
+
+def _is_same(event: dict[str, Any], other: dict[str, Any]) -> bool:
+    """Whether two managers report one change. Each gives the time at which it learned of it."""
+    is_near = abs(event["timeNano"] - other["timeNano"]) < fmt.SECOND_NS
+    return is_near and all(event[key] == other[key] for key in ("Action", "Actor"))
 
 
 # Each command through ssh:// waits for the start of dial-stdio, so it imports none of the others.

@@ -222,6 +222,9 @@ def _watch(client: Client, terminal: Screen, interval_s: float) -> None:
                 order = {"c": "cpu", "m": "memory", "n": "name"}[key]
         if time.monotonic() < due:
             continue
+        if trouble or client.was_stale:
+            client.choose_again()
+            client.was_stale = False
         try:
             state, trouble = read_state(client), ""
         except ApiError as error:

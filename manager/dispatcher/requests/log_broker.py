@@ -16,7 +16,7 @@ import msgspec
 
 from common.errors import Unavailable
 from common.ids import Ids
-from common.model.task import Task
+from common.model.task import SECOND, Task
 from common.protocol.dispatcher import (
     LogCancel,
     LogChunk,
@@ -29,6 +29,8 @@ from manager.dispatcher.requests.table import Reply, Requests
 
 CREDIT = 8
 STDERR = 2
+LOOKUP_NS = 60 * SECOND  # how long after its first line a client can look up a deleted task
+LOOKUPS_MAX = 1000
 
 
 @dataclass
@@ -36,9 +38,10 @@ class _Part:
     """The log lines that one node has to send. Each of its sessions gets a new request for them."""
 
     node_id: str
-    task_ids: tuple[str, ...]
+    tasks: dict[str, Task]
     tail: int
     current_id: str  # the task in whose name warnings are sent, as clients may hide earlier ones
+    archive_of: str = ""  # see `LogRequest`
     request_id: str = ""
     asked_ns: int = 0  # time of the first attempt to send the request
     # Task id -> time just after its last line that arrived. After a reconnect, the logs of the
@@ -102,13 +105,23 @@ class LogRelay:
         self._clock_ns = clock_ns
         self._readers: list[_Subscription] = []
         self._over = False
+        self._named: dict[str, tuple[Task, int]] = {}  # by id, with the time of its first line
 
     # Called for clients
 
+    def named_task(self, id: str) -> Task | None:
+        """Return a task whose first line a client has just got, even if it is deleted by now."""
+        task, at_ns = self._named.get(id, (None, 0))
+        return task if abs(self._clock_ns() - at_ns) < LOOKUP_NS else None
+
     async def read(
-        self, request: LogRequest, tasks: Iterable[Task], followed_id: str = ""
+        self,
+        request: LogRequest,
+        tasks: Iterable[Task],
+        followed_id: str = "",
+        archives: Iterable[str] = (),
     ) -> AsyncIterator[LogLine]:
-        """Yield log lines of `tasks`.
+        """Yield log lines of `tasks`, and those of deleted tasks from the nodes `archives`.
 
         If `request.follow` is true, include tasks that get a node later, if `followed_id` is their
         id or that of their service.
@@ -119,7 +132,7 @@ class LogRelay:
         reader = _Subscription(request, followed_id, self._clock_ns)
         self._readers.append(reader)
         try:
-            self._ask(reader, tasks, request.tail)
+            self._ask(reader, tasks, request.tail, archives)
             while reader.lines or not reader.done:
                 if not reader.lines:
                     if self._over:
@@ -161,15 +174,20 @@ class LogRelay:
             if reader.request.follow and reader.followed_id in {task.id, task.service_id} - {""}:
                 self._ask(reader, (task,), -1)  # -1: all lines, since the task is new
 
-    def _ask(self, reader: _Subscription, tasks: Iterable[Task], tail: int) -> None:
-        by_node: dict[str, list[Task]] = {}
+    def _ask(
+        self, reader: _Subscription, tasks: Iterable[Task], tail: int, archives: Iterable[str] = ()
+    ) -> None:
+        by_node: dict[str, list[Task]] = {node_id: [] for node_id in archives}
+        archive_of = reader.followed_id if by_node else ""
         for task in tasks:
             if task.node_id and task.id not in reader.tasks:
                 reader.tasks.add(task.id)
                 by_node.setdefault(task.node_id, []).append(task)
         for node_id, own in by_node.items():
-            current = max(own, key=lambda task: (not task.status.state.has_ended, task.created_at))
-            self._open(reader, _Part(node_id, tuple(task.id for task in own), tail, current.id))
+            ranks = ((not task.status.state.has_ended, task.created_at, task.id) for task in own)
+            current_id = max(ranks)[-1] if own else ""
+            part = _Part(node_id, {task.id: task for task in own}, tail, current_id, archive_of)
+            self._open(reader, part)
 
     def _open(self, reader: _Subscription, part: _Part) -> None:
         now_ns = self._clock_ns()
@@ -181,28 +199,43 @@ class LogRelay:
         request = msgspec.structs.replace(
             reader.request,
             request_id=part.request_id,
-            task_ids=part.task_ids,
+            task_ids=tuple(part.tasks),
+            archive_of=part.archive_of,
             tail=part.tail,
             credit=CREDIT,
             continue_ns=part.continue_ns.copy(),
-            after=part.after.copy(),
-            late_ns=max(now_ns - part.asked_ns, 0),
+            after=reader.request.after | part.after,
+            late_ns=reader.request.late_ns + max(now_ns - part.asked_ns, 0),
         )
         if self._requests.open(part.node_id, request, partial(self._take, reader, part), CREDIT):
             reader.open.append(part.request_id)
             return
-        reader.warn(part, f"node {part.node_id} is not available")
+        if part.tasks:
+            reader.warn(part, f"node {part.node_id} is not available")
         if reader.request.follow:
             reader.waiting.append(part)
+
+    def _note_named(self, task: Task) -> None:
+        self._named.pop(task.id, None)
+        self._named[task.id] = task, self._clock_ns()
+        if len(self._named) > LOOKUPS_MAX:
+            del self._named[next(iter(self._named))]
 
     def _take(self, reader: _Subscription, part: _Part, reply: Reply | None) -> None:
         """Handle a node's reply. Lines of tasks that were not requested are dropped."""
         match reply:
             case LogChunk() if self._requests.spend(part.request_id):
-                lines = tuple(line for line in reply.lines if line.task_id in part.task_ids)
+                lines = tuple(line for line in reply.lines if line.task_id in part.tasks)
+                for id in {line.task_id for line in lines} - part.continue_ns.keys():
+                    self._note_named(part.tasks[id])
+                archived = tuple(
+                    msgspec.structs.replace(line, node_id=part.node_id)
+                    for line in reply.lines
+                    if part.archive_of and line.task_name and line.task_id not in reader.tasks
+                )
                 part.continue_ns.update({line.task_id: line.time_ns + 1 for line in lines})
                 part.after.update({line.task_id: line.mark for line in lines if line.mark})
-                reader.push(part.request_id, lines)
+                reader.push(part.request_id, archived + lines)
             case LogChunk():
                 self._requests.cancel(LogCancel(request_id=part.request_id))
                 reader.end(part, f"node {part.node_id} sent more lines than allowed")
@@ -211,6 +244,7 @@ class LogRelay:
                 reader.end(part, reply.error and f"node {part.node_id}: {reply.error}")
             case None if reader.request.follow:
                 reader.end(part, "")
+                part.archive_of = ""  # or its lines would come twice
                 reader.waiting.append(part)
             case None:
                 reader.end(part, f"node {part.node_id} disconnected")

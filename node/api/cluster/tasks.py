@@ -14,7 +14,7 @@ from common.model.service import Service
 from common.model.task import Task, TaskState
 from node.api.cluster.listing import filtered
 from node.api.cluster.services import leading_manager
-from node.api.containers.logs import cluster_logs
+from node.api.containers.logs import cluster_logs, logged_task
 from node.api.server import params
 from node.api.server.backend import Backend
 from node.api.server.route import Route, json_list, json_response
@@ -65,8 +65,8 @@ class TaskRoutes:
                 here.dispatcher.stops.polled(id, proxy)
 
     async def inspect(self, request: web.Request) -> web.StreamResponse:
-        task = leading_manager(self._daemon).api.tasks.get(request.match_info["id"])
-        return json_response(self._shown([task])[0])
+        here, ref = leading_manager(self._daemon), request.match_info["id"]
+        return json_response(self._shown([logged_task(here, ref) or here.api.tasks.get(ref)])[0])
 
     async def logs(self, request: web.Request) -> web.StreamResponse:
         task = leading_manager(self._daemon).api.tasks.get(request.match_info["id"])

@@ -2,12 +2,16 @@
 
 import contextlib
 import functools
+import re
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from aiohttp import web
+from msgspec.structs import replace
 
 from common.errors import Invalid, ShoalError, Unavailable, machine_errors
+from common.model.service import Service
+from common.model.task import Task, TaskState
 from common.wire.transports import abort
 from node.api.server import params
 from node.api.server.backend import Backend
@@ -25,8 +29,10 @@ from worker.engine.logs.logs import LogQuery
 
 if TYPE_CHECKING:
     from common.protocol.dispatcher import LogLine
+    from manager.manager import Manager
 
 _ORIGINS_MAX = 10_000  # tasks that one stream remembers
+_AFTER = re.compile(r"(\w{1,64}):([0-8]?[0-9]{1,18})-([0-9]{1,18})")
 
 
 def tail(request: web.Request) -> int:
@@ -111,7 +117,12 @@ async def cluster_logs(
     service_id: str = "",
     task_id: str = "",
 ) -> web.StreamResponse:
-    """Answer GET /services/{id}/logs and GET /tasks/{id}/logs. Runs on the leader."""
+    """Answer GET /services/{id}/logs and GET /tasks/{id}/logs. Runs on the leader.
+
+    Beyond Docker's API, `archived` adds deleted tasks, and `marks` adds each line's place to its
+    details. To resume, a client repeats its request with `after=TASK:MARK` for the last lines that
+    it has, and with `late`, the seconds since its first request.
+    """
     manager = daemon.manager
     assert manager is not None, "cluster requests are served by managers"
     stdout, stderr = streams(request)
@@ -124,15 +135,21 @@ async def cluster_logs(
         since_ns=params.time_ns(request, "since"),
         until_ns=params.time_ns(request, "until"),
         tail=tail(request),
+        archived=params.flag(request, "archived"),
+        late_ns=min(params.time_ns(request, "late"), 1 << 62),
+        after=dict(map(_parse_after, request.query.getall("after", ()))),
     )
+    marks = params.flag(request, "marks")
     times, details = params.flag(request, "timestamps"), params.flag(request, "details")
-    # Docker's client looks up each origin that is new to it, and ends if that task is deleted.
-    origin = functools.lru_cache(_ORIGINS_MAX)(functools.partial(_origin, daemon))
+    origin = functools.lru_cache(_ORIGINS_MAX)(functools.partial(_origin, manager, service_id))
     response = await start(request, output_type(request, tty))
     try:
         async with contextlib.aclosing(aclosing_generator(lines)) as source:
             async for line in source:
-                data = _prefix(line, times, origin(line.task_id) if details else "") + line.data
+                of = origin(line.task_id, line.node_id, line.task_name) if details else ""
+                if of and marks and line.mark:
+                    of += f",shoal.mark={line.mark[0]}-{line.mark[1]}"
+                data = _prefix(line, times, of) + line.data
                 await response.write(data if tty else frame(line.stream, data))
     except Unavailable as error:
         return await _broken_off(request, response, error, tty=tty)
@@ -148,11 +165,35 @@ def _prefix(line: "LogLine", times: bool, origin: str) -> bytes:
     return "".join(f"{part} " for part in parts).encode()
 
 
-def _origin(daemon: Backend, task_id: str) -> str:
-    manager = daemon.manager
-    task = manager.api.tasks.peek(task_id) if manager is not None else None
-    node_id, service_id = (task.node_id, task.service_id) if task is not None else ("", "")
+def _parse_after(text: str) -> tuple[str, tuple[int, int]]:
+    if (found := _AFTER.fullmatch(text)) is None:
+        raise Invalid(f"after = {text[:80]!r} is not valid; write TASK:MARK, with a shoal.mark")
+    return found[1], (int(found[2]), int(found[3]))
+
+
+def logged_task(manager: "Manager", id: str) -> Task | None:
+    """Return the task with this id, or a deleted one whose first log line was just sent.
+
+    Docker's client looks up the task of such a line, and ends if that fails.
+    """
+    # Imported on first use, because only managers need it.
+    from manager.access.scope import ScopedView
+
+    view = manager.store.view()
+    if (task := view.get(Task, id)) is not None or not manager.is_leader:
+        return task
+    task = manager.dispatcher.named_task(id)
+    if task is None or view.get(Service, task.service_id) is None:
+        return None
+    status = replace(task.status, state=TaskState.REMOVE)
+    task = replace(task, desired_state=TaskState.REMOVE, status=status)
+    return view.shown(task) if isinstance(view, ScopedView) else task
+
+
+def _origin(manager: "Manager", service_id: str, task_id: str, node_id: str, name: str) -> str:
+    if not node_id and (task := logged_task(manager, task_id)):
+        node_id, service_id = task.node_id, task.service_id
     return (
         f"com.docker.swarm.node.id={node_id},com.docker.swarm.service.id={service_id},"
         f"com.docker.swarm.task.id={task_id}"
-    )
+    ) + (name and f",shoal.task.name={name}")

@@ -1,5 +1,6 @@
 """Tests the text before each line of a service's log."""
 
+import datetime as dt
 import io
 from types import SimpleNamespace
 from typing import Any
@@ -125,13 +126,14 @@ def shop(monkeypatch: pytest.MonkeyPatch, tasks: list[dict[str, Any]]) -> dict[s
 
 def test_stack_log_is_in_order_of_time(shop: dict[str, bytes]) -> None:
     run = CliRunner().invoke(shoal, ["-H", "unix:///none", "stack", "logs", "shop"])
-    assert run.output.splitlines() == [
+    assert run.output.splitlines()[:-1] == [
         "web.1@one | web starts",
         "worker.1@one | no queue",
         "web.1@one    | web is up",
         "worker.1@one | bye",
     ]
-    assert run.stderr == "worker.1@one | no queue\n"
+    start = f"{dt.datetime(2024, 5, 1, 10, tzinfo=dt.UTC).astimezone():%Y-%m-%d %H:%M}"
+    assert run.stderr == f"worker.1@one | no queue\nNote: these logs begin at {start}\n"
 
 
 @pytest.mark.parametrize(
@@ -228,3 +230,24 @@ def test_a_followed_log_that_breaks_off_is_reported_at_once(
     monkeypatch.setattr(Client, "open", broken)
     run = CliRunner().invoke(shoal, ["-H", "unix:///none", "stack", "logs", "-f", "shop"])
     assert "Warning: the log of shop_web is not complete: node one is away\n" in run.stderr
+
+
+def test_a_followed_log_goes_on_after_its_last_line(shop, monkeypatch) -> None:
+    def marked(*numbers: int) -> bytes:
+        origin = f"{ORIGIN.strip()},shoal.task.name=web.1.{TASK}"
+        return b"".join(frame(f"{origin},shoal.mark=7-{n} {n}\n") for n in numbers)
+
+    answers, queries = [marked(1, 2) + frame("new leader", 3), None, marked(2, 3)], []
+
+    def open_log(*_: object, query: dict[str, object]) -> Response:
+        queries.append(query)
+        if (answer := answers.pop(0)) is None:
+            raise ApiError(503, "no leader")
+        return Response(answer)
+
+    monkeypatch.setattr(Client, "open", open_log)
+    monkeypatch.setattr("cli.daemon.following.PAUSE_S", 0)
+    command = ["-H", "unix:///none", "service", "logs", "-f", "--no-task-ids", "shop_web"]
+    run = CliRunner().invoke(shoal, command)
+    assert run.stdout.splitlines() == [f"web.1@one | {n}" for n in (1, 2, 3)]
+    assert (run.exit_code, queries[-1]["after"]) == (0, [f"{TASK}:7-2"])

@@ -168,6 +168,25 @@ async def each(batches: Batches) -> AsyncGenerator[LogLine, None]:
                 yield line
 
 
+async def finished_batches(path: Path, query: LogQuery) -> Batches:
+    """Yield the lines of a log to which nothing is written any more."""
+    reader, lines, wanted = Reader(path), Lines(), _Wanted(query)
+    try:
+        if query.tail >= 0:
+            yield await read_in_thread(_last, reader, lines, query, True)
+            return
+        if since_ns := query.after[0] if query.after else query.since_ns:
+            await read_in_thread(_skip_older, reader, lines, since_ns)
+        while frames := await read_in_thread(reader.batch):
+            before = (frame for frame in frames if not query.over(frame.time_ns))
+            yield wanted.of(line for frame in before for line in lines.feed(frame))
+            if query.over(frames[-1].time_ns):
+                break
+        yield wanted.of(lines.flush())
+    finally:
+        await run_in_thread_shielded(reader.close)
+
+
 class Logs:
     """Reads the logs of containers.
 

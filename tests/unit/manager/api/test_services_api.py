@@ -471,7 +471,6 @@ async def test_tasks_can_be_filtered_and_listed_in_pages(world: World) -> None:
     with pytest.raises(Invalid, match="desired-state=asleep"):
         ids(desired_state="asleep")
     assert tasks.get("aaaa").id == "aaaa1"
-    assert tasks.peek("none") is None
     every, after, pages = tasks.list({}), "", []
     while page := tasks.page({}, 1, after):
         pages.append(len(page))
