@@ -314,6 +314,7 @@ def _parse(data: bytes) -> dict[str, object]:
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
+        # matches text: tomllib's
         found = _LINE.search(str(error))
         line = text.splitlines()[int(found[1]) - 1 :][:1] if found else []
         raise ValueError(f"{error}{_hint(line[0]) if line else ''}") from error

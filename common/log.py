@@ -104,6 +104,7 @@ def shorten_cancelled_handshake(record: logging.LogRecord) -> bool:
     This is a logging filter that drops no records.
     """
     error = record.exc_info[1] if record.exc_info else None
+    # matches text: uvloop's
     is_closed = isinstance(error, RuntimeError) and str(error).endswith("the handler is closed")
     if error and is_closed and str(record.msg).startswith("Fatal error on SSL protocol"):
         _shorten(record, "a TLS connection was given up during its handshake", error)

@@ -177,6 +177,7 @@ def _ask(helper: str, verb: str, text: str) -> str:
         raise CliError(f"{program} could not store the credentials: {done.stdout.strip()}")
     # Helpers say "credentials not found …" if they have no login for this server.
     why = done.stdout.strip() or done.stderr.strip()
+    # matches text: the credential helpers'
     if "credentials not found" not in why:
         if verb == "erase":
             raise CliError(f"{program} could not remove the credentials: {why}")

@@ -274,4 +274,5 @@ def explain(code: int, errors: str, host: str) -> str:
         return f"{host} has no command `shoal` for this user ({errors}); install Shoal there"
     if code == _FAILED and any(text in errors for text in _QUESTIONS):
         return f"{errors}. ssh cannot ask questions here: use a key, and first run: ssh {host}"
+    # matches text: only so as not to say it twice
     return errors.removeprefix("Error: ") or f"ssh ended with exit code {code}"

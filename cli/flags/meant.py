@@ -242,6 +242,7 @@ def instead_of_option(words: Sequence[str], option: str) -> str:
 
 def missing_containers(message: str) -> list[str]:
     """Return the names of the containers that an error message reports as missing."""
+    # matches text: Docker's, on which its clients rely, too
     return _NO_CONTAINER.findall(message)
 
 

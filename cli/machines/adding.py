@@ -280,6 +280,7 @@ class Adding:
             if self._open(machine.login, "keeps other nodes out", programs, peers, port):
                 found = prepare.check(machine.login)
             for finding in found:
+                # matches text: earlier releases of this command refuse a finding with a code
                 if finding.level == "error" and (peers or KEEPS_OUT not in finding.text):
                     errors.append(prepare.shown(name, finding))
                 else:

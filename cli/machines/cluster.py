@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError
+from common.reasons import Reason
 
 T = TypeVar("T")
 
@@ -68,10 +69,10 @@ def enter(daemon: Client, path: str, body: Mapping[str, object]) -> str:
             try:
                 daemon.call("POST", path, body=body, patient=True)
             except ApiError as error:
-                if error.status == HTTPStatus.CONFLICT or "already part of" in str(error):
+                if error.status == HTTPStatus.CONFLICT or error.reason is Reason.ALREADY_MEMBER:
                     raise NotYet(str(error)) from error  # an interrupted run has got there first
                 # A slow manager may be late for several joins at once. A closed port stays silent.
-                if "does not answer in time" in str(error) and next(late) < _LATE_MAX:
+                if error.reason is Reason.PEER_TIMEOUT and next(late) < _LATE_MAX:
                     raise NotYet(str(error)) from error
                 raise CliError(str(error)) from error
             swarm = daemon.get("/info")["Swarm"]
@@ -113,7 +114,7 @@ def promote(manager: Client, node_id: str) -> None:
             try:
                 manager.post(f"/nodes/{node_id}/update", spec, version=node["Version"]["Index"])
             except ApiError as error:
-                if "out of sequence" not in str(error):  # the node has changed since it was read
+                if error.reason is not Reason.OUT_OF_SEQUENCE:  # the node has changed meanwhile
                     raise
         if not has_vote(node):
             raise NotYet(

@@ -84,6 +84,7 @@ def install(
     try:
         attempt(_QUIET_S)
     except CliError as error:
+        # matches text: the marker that `_INSTALL` prints
         if _BUSY not in str(error):
             raise
         say(f"{error}; waiting up to {_WAIT_S // 60} minutes")
@@ -112,6 +113,7 @@ def check(login: Login) -> list[Finding]:
 def closes(finding: Finding) -> str:
     """Return "ufw" or "firewalld" if the finding says that it keeps other nodes out, or else ""."""
     program = finding.text.partition(" ")[0]
+    # matches text: earlier releases of this command refuse a finding with a code
     return program if finding.level == "error" and program in ("ufw", "firewalld") else ""
 
 

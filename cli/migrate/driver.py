@@ -12,6 +12,7 @@ from cli.migrate import compose, helpers, images, obstacles, specs, steps
 from cli.migrate.read import Reader
 from cli.migrate.state import SOURCE, Json, Old, Record, World, labels
 from cli.migrate.steps import Do, Done, Step
+from common.reasons import Reason
 
 SETTLE_S = 3.0  # no API tells when all nodes have changed their rules for a port
 WARM_UP_S = 30.0
@@ -128,7 +129,7 @@ class Driver:
             try:
                 self._do(world, step, data)
             except ApiError as error:
-                if "out of sequence" not in str(error):
+                if error.reason is not Reason.OUT_OF_SEQUENCE:
                     raise CliError(f"{step.name}: {error}") from error
                 # The object has changed since it was read, so decide again.
                 if step.do in (Do.RETRY_OLD, Do.RETRY_NEW):

@@ -126,6 +126,7 @@ def _script(
         return True
     if (status.get("ContainerStatus") or {}).get("ExitCode") == _DIFFERS:
         return False
+    # matches text: Docker's
     if status["State"] == "rejected" and "localhost" in error:  # it tried to pull IMAGE
         return None
     raise CliError(f"cannot {purpose} on {node}: {error}")
@@ -144,6 +145,7 @@ def check_image(
     template = {"ContainerSpec": box, "Placement": placement, "Resources": given.get("Resources")}
     with _task(client, template, _ENDED, timeout_s, login) as status:
         error = status.get("Err") or status["State"]
+    # matches text: the path, whatever the words around it
     if _MISSING not in error:
         remedy = f": {remedy}" * (status["State"] == "rejected")
         raise CliError(f"{spec['Name']}: cannot start on {node}: {error}{remedy}")

@@ -12,6 +12,7 @@ from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError
 from cli.migrate import helpers
 from cli.migrate.state import Json
+from common.reasons import Reason
 
 
 def copy_images(docker: Client, shoal: Client, say: Callable[[str], object]) -> Iterator[str]:
@@ -39,7 +40,7 @@ def copy_images(docker: Client, shoal: Client, say: Callable[[str], object]) -> 
             now = shoal.get(f"/images/{name}/json")
         except CliError as error:
             # The containerd store can run an image without the files from which it was unpacked.
-            is_partial = re.search("archive (lacks|has 0 images|contains no image)", str(error))
+            is_partial = isinstance(error, ApiError) and error.reason is Reason.ARCHIVE_INCOMPLETE
             advice = (
                 "; Docker has saved only a part of it: pull or build it again, or use `shoal pull`"
             )

@@ -91,6 +91,10 @@ class NodeDescription(Model, frozen=True, kw_only=True):
     tunnel_key: str = ""
     csi_info: tuple[NodeCSIInfo, ...] = ()
 
+    def warnings_of(self, *wanted: Reason) -> list[str]:
+        """Return the warnings with one of these reasons. Nodes send only their texts."""
+        return [text for text in self.warnings if legacy_messages.node_reason(text) in wanted]
+
 
 class VolumeInventory(Model, frozen=True, kw_only=True):
     """The names of a node's volumes, without anonymous ones.

@@ -30,6 +30,7 @@ from common.model.task import (
     NetworkAttachmentConfig,
     RestartPolicy,
 )
+from common.reasons import Reason
 from common.releases import is_older
 from manager.api import restricted_images, validate
 from manager.deployments import order
@@ -235,7 +236,7 @@ def _resolve_networks(
         try:
             network = find_network(view, wish.target, kept)
         except NotFound as error:
-            hint = "" if str(error).endswith("?") else sight.how_to_open()
+            hint = "" if error.reason is Reason.MISSPELLED else sight.how_to_open()
             raise NotFound(f"{error}{hint}") from None
         if network.id in found:
             raise Invalid(f"network {network.spec.name} is given twice; name it once")

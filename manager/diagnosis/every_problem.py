@@ -11,6 +11,7 @@ from common.model.node import Node
 from common.model.remedy import OR, command
 from common.model.service import Service
 from common.model.task import Task, TaskState
+from common.reasons import Reason
 from manager.api.manager_status import ManagerInfo
 from manager.diagnosis.access_problems import access_problems
 from manager.diagnosis.backup_problems import backup_problems, backups_needed_by
@@ -18,7 +19,7 @@ from manager.diagnosis.certificate_problems import certificate_problems, visit_p
 from manager.diagnosis.crash_problems import crash_problems
 from manager.diagnosis.deployment_problems import deployment_problems
 from manager.diagnosis.path_problems import concerns
-from manager.diagnosis.problems import FULL_DISK, Problem, all_problems
+from manager.diagnosis.problems import Problem, all_problems
 from manager.diagnosis.route_problems import traffic_problems, tried_routes
 from manager.diagnosis.volume_change_problems import volume_change_problems
 from manager.history.timeline import TimelineEntry
@@ -69,7 +70,7 @@ def _affects(problem: Problem, service: Service, node_ids: set[str], backups: se
     return (
         problem.id == service.id
         # On a full disk, a task still counts as running while its writes fail.
-        or (problem.id in node_ids and problem.text == FULL_DISK)
+        or (problem.id in node_ids and problem.reason_code == Reason.DISK_FULL)
         or (problem.kind, problem.name) == ("stack", service.spec.labels.get(STACK))
         or (problem.kind == "backup" and problem.name in backups)
         or concerns(problem.kind, problem.name, service)

@@ -7,14 +7,14 @@ from itertools import islice
 
 import msgspec
 
-from common.disk.reserve import DISK_FULL, MANAGER_PAUSED
 from common.model.base import Model
-from common.model.node import HAS_COPY, Node, NodeState, Role
+from common.model.node import Node, NodeState, Role
 from common.model.remedy import OR, Part, Words, command, parts_of
 from common.model.service import Service
 from common.model.stack_run import is_run
 from common.model.task import Task, TaskState
 from common.problem_order import causes_first
+from common.reasons import Reason
 from manager.api.manager_status import ManagerInfo
 from manager.api.services import ServiceStatus, status_of
 from manager.diagnosis import (
@@ -44,7 +44,6 @@ from manager.volume_rules.nodes import successor, to_type
 
 REASONS_MAX = 5  # maximum number of reasons shown for one problem
 CLOCKS_APART = dt.timedelta(seconds=5)  # tasks have the times of nodes, events those of the leader
-FULL_DISK = "has a full disk"
 _HOMES = command("volume", "homes")
 _KEEP = "do not remove it before its files are rescued or restored; see: " + _HOMES
 
@@ -65,6 +64,7 @@ class Problem(Model, frozen=True, kw_only=True):
     remedy: Words = msgspec.field(default_factory=str)
     remedy_parts: tuple[Part, ...] = ()
     waits_for: tuple[str, ...] = ()  # names of the services for which this service waits
+    reason_code: str = ""  # only where a decision depends on it
 
     def __post_init__(self) -> None:
         if not self.remedy_parts:
@@ -172,12 +172,12 @@ def manager_problems(managers: Sequence[ManagerInfo], nodes: Iterable[Node]) -> 
 
 def _of_full_disk(node: Node) -> list[str]:
     """Return the node's warnings that say that its disk is full."""
-    return [one for one in node.description.warnings if one.startswith((MANAGER_PAUSED, DISK_FULL))]
+    return node.description.warnings_of(Reason.DISK_FULL, Reason.MANAGER_PAUSED)
 
 
 def _is_paused(node: Node) -> bool:
     """Whether the node runs, but its manager waits for space on the disk."""
-    is_paused = any(warning.startswith(MANAGER_PAUSED) for warning in node.description.warnings)
+    is_paused = bool(node.description.warnings_of(Reason.MANAGER_PAUSED))
     return is_paused and node.status.state is not NodeState.DOWN
 
 
@@ -256,14 +256,15 @@ def node_problems(view: View, node: Node) -> Iterator[Problem]:
             kind="node",
             id=node.id,
             name=name,
-            text=FULL_DISK,
+            text="has a full disk",
+            reason_code=Reason.DISK_FULL.value,
             reasons=tuple(full[:REASONS_MAX]),
             remedy="free space on that machine; nothing has to be restarted. To see what uses it, "
             "run there: " + command("system", "df", "--verbose"),
         )
     if others:
         warnings = tuple(others[:REASONS_MAX])
-        has_copy = any(warning.startswith(HAS_COPY) for warning in warnings)
+        has_copy = bool(node.description.warnings_of(Reason.NODE_CLONED))
         yield Problem(
             severity="warning",
             kind="node",

@@ -2,7 +2,6 @@
 
 import contextlib
 
-from common.disk.reserve import DISK_FULL, MANAGER_PAUSED
 from common.errors import Conflict
 from common.model import extension_labels
 from common.model.caller import restricted_caller
@@ -26,8 +25,6 @@ from manager.volume_rules.hazards import SHOWN_MAX, Finding
 from manager.volume_rules.homes import Location
 from manager.volume_rules.nodes import name_of, obstacle
 from manager.volume_rules.old_copies import OldCopies
-
-_OF_DISKS = (DISK_FULL, MANAGER_PAUSED)
 
 
 def waiting(view: View, service: Service, task: Task) -> Finding | None:
@@ -203,7 +200,7 @@ def _reach_home(view: View, service: Service, known: list[Location]) -> Words:
         flags = (word for text in unmet for word in ("--constraint-rm", text))
         drop = OR + "drop it: " + update(service, *flags) if unmet else ""
         return f"let {home} meet the constraint again" + drop + OR + move
-    if node is not None and any(w.startswith(_OF_DISKS) for w in node.description.warnings):
+    if node is not None and node.description.warnings_of(Reason.DISK_FULL, Reason.MANAGER_PAUSED):
         return f"free space on the disk of {home}, and start it"
     if node is not None and node.status.reached_by:
         return start(node)  # the files are in use, so every other way would lose writes

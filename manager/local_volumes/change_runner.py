@@ -21,6 +21,7 @@ from common.model.node import Node, NodeState
 from common.model.service import Service
 from common.model.task import Task
 from common.model.volume_outcome import VolumeOutcome
+from common.reasons import Reason
 from manager.local_volumes import changes, move_plan, outcomes, own_jobs, stored_changes
 from manager.local_volumes.change_log import ChangeLog, replay
 from manager.local_volumes.changes import COPYING, PLACING, SETTING_ASIDE, Change
@@ -180,7 +181,9 @@ class ChangeRunner:
 
     def _start(self, prepared: Prepared) -> _Run:
         if self._group is None:
-            raise Unavailable("the leader is changing; try again in a moment")
+            raise Unavailable(
+                "the leader is changing; try again in a moment", reason=Reason.NO_LEADER
+            )
         id = prepared.change.id
         run = self._runs[id] = _Run(prepared, completion_of(prepared, self._store, self._disks))
         is_new = prepared.work is not None

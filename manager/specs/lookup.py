@@ -86,8 +86,10 @@ def not_found(what: str, ref: str, names: Iterable[str]) -> NotFound:
     """Return the error for a missing object. It suggests a similar name, if there is one."""
     from difflib import get_close_matches  # imported only here, because it is rarely needed
 
-    near = get_close_matches(ref, names, 1)
-    return NotFound(f"{what} {ref} not found" + (f"; did you mean {near[0]}?" if near else ""))
+    if near := get_close_matches(ref, names, 1):
+        text = f"{what} {ref} not found; did you mean {near[0]}?"
+        return NotFound(text, reason=Reason.MISSPELLED)
+    return NotFound(f"{what} {ref} not found")
 
 
 def find_network(view: View, ref: str, kept: Collection[str] = ()) -> Network:

@@ -153,6 +153,7 @@ async def check_out(
     try:
         await git.run("fetch", "--quiet", "--depth=1", _KEEP_TAG, "origin", ref)
     except Unavailable as error:
+        # matches text: git's
         if not _ONLY_ALL.search(str(error)):
             raise
         everything = ("+refs/heads/*:refs/remotes/origin/*", "+HEAD:refs/remotes/origin/HEAD")

@@ -127,6 +127,7 @@ async def execute(engine: Engine, ref: str, say: Say, foreign: str = "") -> None
             raise
         except ShoalError as error:  # for example, the program or the user is missing
             why = str(error).partition(f"{engine.find(ref).name}: ")[2] or str(error)
+            # matches text: the kernel's
             if "format" in why.lower() and foreign:
                 why += (
                     f": this node cannot run programs for {foreign}; install an emulator on it: "

@@ -35,6 +35,7 @@ def apply(changes: Iterable[str], before: Config | None = None) -> Config:
                 config, _ = applied(config, step, variables, "\\", own_command)
                 own_command = own_command or line.name == "CMD"
         except (ValueError, Invalid) as error:
+            # matches text: only to shorten it
             why = str(error).removeprefix("dockerfile parse error on line 1: ")
             raise Invalid(f"change {change[:200]!r}: {why}") from error
     return config

@@ -11,6 +11,7 @@ import click
 from cli.commands.lazy import LazyCommands
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError
+from cli.daemon.status_reasons import node_reason
 from cli.flags import types
 from cli.flags.types import DURATION
 from cli.output import format as fmt
@@ -27,8 +28,8 @@ from cli.output.views.local_volumes import note_staying, show_staying
 from cli.output.views.plan import dry_run_option, show_plan, warn_of
 from cli.output.views.pretty import pretty_node
 from cli.output.views.tasks import show_tasks, task_list_options
-from common.disk.reserve import DISK_FULL, MANAGER_PAUSED
 from common.node_labels import slips
+from common.reasons import Reason
 from common.releases import release_of
 
 if TYPE_CHECKING:
@@ -64,8 +65,7 @@ def list_nodes(client: Client, wanted: tuple[str, ...], quiet: bool, output: str
     fmt.show(headings, rows, nodes, quiet=quiet, output=output)
     if output == "table" and not quiet:
         for item in nodes:
-            message = item["Status"].get("Message", "")
-            if DISK_FULL in message or MANAGER_PAUSED in message:
+            if node_reason(item) in (Reason.DISK_FULL, Reason.MANAGER_PAUSED):
                 click.echo(f"Warning: {_hostname(item)} has a full disk; see: shoal why", err=True)
 
 

@@ -101,6 +101,7 @@ def run(ctx: click.Context, /, **_: Any) -> int:
     except CliError as error:
         click.echo(f"Error: {error}", err=True)
         right = options_first(ctx.command, flags["image"], flags.get("command", ()))
+        # matches text: runc's, which names the program
         if right and 'exec: "-' in str(error):
             others = "… " if flags.keys() - {"image", "command"} else ""
             click.echo(f"Options go before the image: shoal run {others}{right}", err=True)
@@ -115,8 +116,10 @@ def _attached_streams(flags: dict[str, Any]) -> tuple[str, ...]:
 
 def exit_code(message: str) -> int:
     """Return the exit code of `docker run` for an error with the text `message`."""
+    # matches text: runc's and the kernel's, by the rules of Docker's client
     if "executable file not found" in message or "no such file or directory" in message:
         return 127
+    # matches text: the same
     return 126 if _NOT_EXECUTABLE.search(message) else _NOT_STARTED
 
 

@@ -18,6 +18,7 @@ from cli.daemon.errors import ApiError, CliError
 from cli.daemon.exec_stream import ExecStream
 from cli.output.command import pass_client
 from cli.output.progress.download import CHUNK, copy_progress, save_archive
+from common.reasons import Reason
 
 
 @click.command()
@@ -57,7 +58,7 @@ def create_transfer(client: Client, ref: str, kind: str, **query: object) -> str
     try:
         return str(client.call("POST", f"/services/{service}/{kind}", query=task | query)["Id"])
     except ApiError as error:
-        if error.status == 404 and "page not found" in str(error):
+        if error.status == 404 and error.reason is Reason.UNKNOWN_ROUTE:
             raise CliError("this command needs release 0.5.0 of Shoal on all managers") from error
         raise
 

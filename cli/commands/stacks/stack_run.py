@@ -15,6 +15,7 @@ from cli.daemon.errors import ApiError, CliError, HttpError
 from cli.daemon.terminal import follow_size, raw_terminal, relay_terminal
 from cli.flags import types
 from cli.output.command import pass_client
+from common.reasons import Reason
 
 _LOST = (
     "the connection to the command is lost, for example because the cluster's leader has changed. "
@@ -87,7 +88,7 @@ def run_in_stack(
     try:
         id = client.post(f"/shoal/stacks/{stack}/run", config)["Id"]
     except ApiError as error:
-        if error.status == 404 and "page not found" in str(error):
+        if error.status == 404 and error.reason is Reason.UNKNOWN_ROUTE:
             raise CliError("stack run needs release 0.4.0 of Shoal on all managers") from error
         raise
     end = _relay(client, id, tty=tty)

@@ -1,6 +1,5 @@
 """Shows the local volumes that stay on a node that is drained or leaves its cluster."""
 
-from http import HTTPStatus
 from typing import Any
 
 import click
@@ -8,6 +7,7 @@ import click
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError
 from cli.output import format as fmt
+from common.reasons import Reason
 
 _SERVICE = "com.docker.swarm.service.name"
 _HEADINGS = ("VOLUME", "SIZE", "USED BY", "TO MOVE IT")
@@ -40,9 +40,7 @@ def stored_copies(client: Client, **filters: str) -> list[dict[str, Any]] | None
 
 def is_too_old(error: ApiError) -> bool:
     """Whether the daemon, or the leader to which it forwards, does not know the route."""
-    if error.status == HTTPStatus.CONFLICT:
-        return "has an earlier release" in str(error)
-    return error.status == HTTPStatus.NOT_FOUND and "page not found" in str(error)
+    return error.reason is Reason.UNKNOWN_ROUTE
 
 
 def note_staying(client: Client, node_id: str, node: str) -> None:

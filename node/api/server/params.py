@@ -188,6 +188,7 @@ def _what_is_wrong(text: str, kind: object) -> str:
     message, _, place = text.partition(" - at `$")
     place = place.rstrip("`").removeprefix(".") or "the request's body"
     message = message[:1].lower() + message[1:].replace("`", "")
+    # matches text: msgspec's
     if message.startswith("invalid enum value") and (known := _choices(kind, place)):
         message += f"; use {' or '.join(known)}"
     return f"{place}: {message}"
