@@ -30,7 +30,6 @@ from common.model.task import (
     NetworkAttachmentConfig,
     RestartPolicy,
 )
-from common.reasons import Reason
 from common.releases import is_older
 from manager.api import restricted_images, validate
 from manager.deployments import order
@@ -38,7 +37,7 @@ from manager.orchestrator import secret_versions
 from manager.routes import checks as route_checks
 from manager.routes import proxy_service
 from manager.specs import api_socket, defaults, extensions, sight
-from manager.specs.lookup import find_network
+from manager.specs.lookup import Misspelled, find_network
 from manager.specs.node_release import (
     ACCESS,
     BACKUPS,
@@ -236,7 +235,7 @@ def _resolve_networks(
         try:
             network = find_network(view, wish.target, kept)
         except NotFound as error:
-            hint = "" if error.reason is Reason.MISSPELLED else sight.how_to_open()
+            hint = "" if isinstance(error, Misspelled) else sight.how_to_open()
             raise NotFound(f"{error}{hint}") from None
         if network.id in found:
             raise Invalid(f"network {network.spec.name} is given twice; name it once")

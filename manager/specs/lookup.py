@@ -82,13 +82,17 @@ def check_version(what: str, object: Service | Node, seen: int) -> None:
         raise outdated(what, seen)
 
 
+class Misspelled(NotFound):
+    """There is an object with a similar name, which the message suggests."""
+
+
 def not_found(what: str, ref: str, names: Iterable[str]) -> NotFound:
     """Return the error for a missing object. It suggests a similar name, if there is one."""
     from difflib import get_close_matches  # imported only here, because it is rarely needed
 
     if near := get_close_matches(ref, names, 1):
         text = f"{what} {ref} not found; did you mean {near[0]}?"
-        return NotFound(text, reason=Reason.MISSPELLED)
+        return Misspelled(text)
     return NotFound(f"{what} {ref} not found")
 
 
