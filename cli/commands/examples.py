@@ -36,6 +36,7 @@ EXAMPLES = {
     "stack restart": "shoal stack restart shop worker",
     "stack cp": "shoal stack cp shop app:/srv/uploads .",
     "stack port-forward": "shoal stack port-forward shop db 15432:5432",
+    "stack env set": "shoal stack env set shop LOG_LEVEL=debug",
     "stack rm": "shoal stack rm shop",
     "stack logs": "shoal stack logs -f --tail 20 shop",
     "stack config": "shoal stack config -f compose.yaml --profile debug",

@@ -29,23 +29,27 @@ def stack_keeping(
     variables: Mapping[str, list[str]],
     built: Collection[str],
     undone: Mapping[str, list[str]],
+    changed: Collection[str] = (),
 ) -> tuple[Spec, list[str]]:
     """Return the stack `name` of `found`, and notes on what it keeps. Raises Invalid.
 
     `before` is the deployed compose file, and `variables` the environment of each service that
     runs it. `built` names the deployed services whose images were built. `undone` says how each
     service that was rolled back differs from that file, in the texts of `spec_diff.described`.
+    `changed` names the variables that have other values than in the last deployment.
     """
     tree, notes = dict(found.tree), []
     for kind in ("secrets", "configs"):
         for key, entry in _entries(tree, kind).items():
-            is_outside = entry.get("file") or entry.get("environment")
+            is_outside = entry.get("file") or entry.get("environment") not in (None, "", *changed)
             if is_outside and entry == _entries(before, kind).get(key):
                 rest = {field: value for field, value in entry.items() if field != "environment"}
                 tree[kind] = tree[kind] | {key: rest | {"file": str(_KEPT)}}
                 notes.append(f"{kind}.{key} keeps its deployed data")
     kept: dict[str, list[str]] = {}
-    for key, entry in _entries(tree, "services").items():
+    stored = found.env_store.inputs
+    has_variables = stored is not None and stored.template is not None
+    for key, entry in () if has_variables else _entries(tree, "services").items():
         old, lines = _entries(before, "services").get(key), variables.get(f"{name}_{key}")
         if old is None or lines is None:
             if entry.get("env_file") or None in _environment(entry).values():

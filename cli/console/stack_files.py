@@ -1,11 +1,14 @@
 """Plans and deploys a compose file that was written in the console."""
 
 import contextlib
+import os.path
 from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from secrets import token_hex
 from typing import Any
 from urllib.parse import quote
+
+from msgspec.structs import replace
 
 from cli.console.deployed_files import stack_keeping
 from cli.daemon.client import Client
@@ -16,9 +19,12 @@ from cli.project_paths.resolve import resolve
 from common.asyncio_tasks import read_in_thread
 from common.compose import project, stack
 from common.compose.builds import unbuilt
+from common.compose.inputs import inputs_of
 from common.compose.translations import Deployed
 from common.errors import Invalid
+from common.model.base import to_builtins
 from common.model.extension_labels import SOURCES, STACK
+from common.model.stack_inputs import StackInputs
 
 _NAME = "compose.yaml"
 
@@ -83,11 +89,18 @@ def _send(
     client: Client, name: str, source: str, message: str, after: int | None, **query: Any
 ) -> dict[str, Any]:
     path = _path(name)
+    running = read_deployed(client, name)
+    if (
+        not running.services
+        and not running.inputs
+        and _history(client, name).get("TakesProjectFiles")
+    ):
+        running = Deployed(inputs=StackInputs(template=""))
     spec, notes = spec_of(
         name,
         source,
         *_deployed(client, path, name),
-        running=read_deployed(client, name),
+        running=running,
         client=client,
     )
     built = [each for each in spec["Services"] if _image(each) == unbuilt(each["Name"])]
@@ -152,19 +165,30 @@ def spec_of(
     *,
     running: Deployed | None = None,
     client: Client | None = None,
+    inputs: StackInputs | None = None,
 ) -> tuple[dict[str, Any], list[str]]:
     """Return the compose file as a stack for the managers' API, and notes for the user.
 
     `deployed` is the compose file before, and `variables` the environment of each of its services.
-    `built` names those whose images were built. For `undone`, see `stack_keeping`. Raises CliError.
+    `built` names those whose images were built. For `undone`, see `stack_keeping`. `inputs` replace
+    those of the `running` stack. Raises CliError.
     """
-    before = {}
+    stored = running.inputs if running is not None else None
+    # A user of the console has seen the text, and so becomes its author.
+    inputs = inputs or (stored and replace(stored, limited_to=None))
+    before, values = {}, dict[str, str]()
     if deployed:
         with contextlib.suppress(Invalid):  # any client can store any text
-            before = _load(name, deployed).tree
+            earlier = load(name, deployed, stored)
+            before, values = earlier.tree, dict(earlier.environment)
     try:
-        found = _load(name, source)
-        spec, kept = stack_keeping(found, name, before, variables or {}, built, undone or {})
+        found = load(name, source, inputs)
+        changed = {each for each, _ in values.items() ^ found.environment.items()}
+        spec, kept = stack_keeping(
+            found, name, before, variables or {}, built, undone or {}, changed
+        )
+        if inputs is not None and inputs.template is not None:
+            spec["Inputs"] = to_builtins(inputs_of(found, found.profiles, built))
         complete(spec, found, running or Deployed())
         kept += [f"{one.path}: {one.text}" for one in resolve(client, found, spec)]
         found.problems.check()
@@ -174,13 +198,18 @@ def spec_of(
         raise CliError(str(error).replace("\nError: ", "\n")) from error
 
 
-def _load(name: str, source: str) -> project.Project:
+def load(name: str, source: str, inputs: StackInputs | None) -> project.Project:
+    """Read a compose file with only the stored variables. Raises Invalid."""
+    directory = Path(os.path.normpath(Path("/", inputs.directory if inputs else "")))
+
     def read(path: Path) -> bytes:
-        if path == Path("/", _NAME):
+        if path == directory / _NAME:
             return source.encode()
         raise FileNotFoundError(
             2, "the console has no other files; use: shoal stack deploy", str(path)
         )
 
-    request = project.Request(Path("/"), files=(Path(_NAME),), name=name, is_on_disk=False)
-    return project.load(request, {}, read)
+    request = project.Request(
+        directory, files=(Path(_NAME),), name=name, is_on_disk=False, stored=inputs
+    )
+    return project.load(request, inputs.shell if inputs else {}, read)

@@ -147,6 +147,8 @@ class Part(TypedDict):
     Kind: str
     Name: str
     Changed: NotRequired[list[str]]
+    Keys: NotRequired[list[str]]
+    Title: NotRequired[str]
 
 
 class DeployedService(TypedDict):
@@ -163,6 +165,7 @@ class Deployment(TypedDict):
     Number: int
     CreatedAt: str
     By: str
+    Author: NotRequired[str]
     Message: str
     State: str
     Error: str
@@ -185,6 +188,7 @@ class History(TypedDict):
     Enabled: bool
     Deployments: list[Deployment]
     Changes: list[Part]
+    TakesProjectFiles: NotRequired[bool]
 
 
 class Step(TypedDict):

@@ -3,6 +3,8 @@
 import functools
 from urllib.parse import quote
 
+import msgspec
+
 from cli.daemon.client import Client
 from cli.daemon.errors import CliError, if_found
 from common.compose import docker_socket, document, merging
@@ -13,11 +15,13 @@ from common.compose.stack_labels import ON_ONE_NODE
 from common.compose.translations import Deployed, translate
 from common.errors import Invalid
 from common.model.extension_labels import STACK
+from common.model.stack_inputs import StackInputs
 
 
 def read_deployed(client: Client, name: str) -> Deployed:
-    found = if_found(lambda: client.get(f"/shoal/stacks/{quote(name, safe='')}"))
-    if not found or not found.get("Services"):
+    found = if_found(lambda: client.get(f"/shoal/stacks/{quote(name, safe='')}", inputs=True))
+    inputs = msgspec.convert(found["Inputs"], StackInputs) if found and "Inputs" in found else None
+    if not found or not (found.get("Services") or inputs):
         return Deployed()
     services = client.get("/services", filters={"label": [f"{STACK}={name}"]})
     return Deployed(
@@ -25,6 +29,8 @@ def read_deployed(client: Client, name: str) -> Deployed:
         labels=found.get("Labels") or {},
         read_tree=functools.cache(lambda: _parse(found.get("Source", ""))),
         source=found.get("Source", ""),
+        inputs=inputs,
+        pending={spec["Name"]: spec for spec in found.get("Pending", ())},
     )
 
 

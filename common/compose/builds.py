@@ -20,7 +20,7 @@ _REFUSED = {
     "labels": _IN_DOCKERFILE,
     "additional_contexts": "use stages of the Dockerfile",
     "pull": "run `shoal pull` for the base image, and deploy with --rebuild",
-} | dict.fromkeys(("no_cache", "network", "extra_hosts", "shm_size", "ulimits"), _BY_HAND)
+} | dict.fromkeys(("network", "extra_hosts", "shm_size", "ulimits"), _BY_HAND)
 _REFUSED |= dict.fromkeys(("privileged", "entitlements", "isolation"), "remove it")
 # These do not change what is in the image.
 _LEFT_OUT = {
@@ -44,6 +44,7 @@ class Build(msgspec.Struct, frozen=True, kw_only=True):
     secrets: dict[str, bytes] = {}
     ssh: tuple[str, ...] = ()
     platforms: tuple[str, ...] = ()
+    no_cache: bool = False
 
     @property
     def dockerfiles(self) -> list[Path]:
@@ -144,6 +145,7 @@ def read(service: Section, variables: Mapping[str, str], secrets: Mapping[str, b
         secrets={id: secrets[key] for id, key in used.items() if key in secrets},
         ssh=tuple(f"{id}={path}" if path else id for id, path in agents.items()),
         platforms=tuple(dict.fromkeys([own] if own else platforms)),
+        no_cache=bool(section.flag("no_cache")),
     )
     section.report_unknown_keys()
     return build

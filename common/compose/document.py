@@ -38,6 +38,14 @@ class Filled(str):
     """A text with variables filled in. `unset` has the names of the variables without a value."""
 
     unset: tuple[str, ...] = ()
+    template: str = ""  # the text with its references; "" if it was changed since, as paths are
+    origin: tuple[Keys, str] = ((), "")  # the place and text in the file that it comes from
+
+
+class Unfilled(str):
+    """A text that is written with its references to variables."""
+
+    __slots__ = ()
 
 
 def refilled(old: str, new: str) -> str:
@@ -269,6 +277,8 @@ def write(tree: Any, is_typed: Callable[[Keys], bool]) -> str:
     """
 
     def written(text: str, keys: Keys) -> str:
+        if isinstance(text, Unfilled):
+            return Quoted(text)
         return Plain(text) if is_typed(keys) else Quoted(text.replace("$", "$$"))
 
     tree = texts(tree, written)

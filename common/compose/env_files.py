@@ -2,7 +2,7 @@
 
 import re
 from collections import ChainMap
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from common.compose.variables import substitute
@@ -28,6 +28,16 @@ class EnvFile(NamedTuple):
     notes: list[str]
 
 
+class Line(NamedTuple):
+    """A `Variable` of `stack_inputs.py`. `place` is for messages, and empty for a stored one."""
+
+    name: str
+    text: str | None
+    place: str = ""
+    has_rest: bool = False  # something follows the closing quote
+    is_pinned: bool = False
+
+
 def parse(
     text: str, outside: Mapping[str, str], earlier: Mapping[str, str] | None = None
 ) -> EnvFile:
@@ -37,41 +47,55 @@ def parse(
     those of `earlier` files. A line with only NAME takes the value from `outside`, and is ignored
     if NAME is not set there. Raises Invalid, with the number of the line.
     """
+    return evaluate(lines(text), outside, earlier)
+
+
+def lines(text: str, prefix: str = "") -> Iterator[Line]:
+    """Yield the assignments in `text`. Messages begin with `prefix`. Raises Invalid."""
+    place, line = 0, 1
+    while place < len(text):
+        end = _end_of_line(text, place)
+        statement, where = text[place:end].strip(), f"{prefix}line {line}"
+        if statement and not statement.startswith("#"):
+            place += len(text[place:end]) - len(text[place:end].lstrip())
+            assignment = _ASSIGNMENT.match(text[place:end])
+            if assignment is None:
+                raise Invalid(f"{where}: {statement[:40]!r} is not NAME=VALUE")
+            value, rest = None, ""
+            if assignment[2]:
+                value, end, rest = _value(text, place + assignment.end(), end, where)
+            yield Line(assignment[1], value, where, bool(rest))
+        line += text.count("\n", place, end) + 1
+        place = end + 1
+
+
+def evaluate(
+    assignments: Iterable[Line],
+    outside: Mapping[str, str],
+    earlier: Mapping[str, str] | None = None,
+) -> EnvFile:
+    """Return the values of these lines, as `parse` describes. Raises Invalid."""
     found: dict[str, str] = {}
     known = ChainMap(dict(outside), found, dict(earlier or {}))
     notes: dict[str, None] = {}
-    place, letters, line = 0, 0, 1
-    while place < len(text):
-        end = _end_of_line(text, place)
-        statement, start = text[place:end].strip(), line
-        if not statement or statement.startswith("#"):
-            place, line = end + 1, line + 1
+    letters = 0
+    for name, text, place, has_rest, is_pinned in assignments:
+        if text is None:
+            found |= {name: outside[name]} if name in outside and not is_pinned else {}
             continue
-        place += len(text[place:end]) - len(text[place:end].lstrip())
-        assignment = _ASSIGNMENT.match(text[place:end])
-        if assignment is None:
-            raise Invalid(f"line {start}: {statement[:40]!r} is not NAME=VALUE")
-        name, after = assignment[1], place + assignment.end()
-        if not assignment[2]:
-            found |= {name: outside[name]} if name in outside else {}
-            place, line = end + 1, line + 1
-            continue
-        unset: list[str] = []
+        where, unset = place or "stored variables", list[str]()
         try:
-            value, after, rest = _value(text, after, end, known, unset)
+            found[name] = substitute(text, known, unset.append)
         except Invalid as error:
-            raise Invalid(f"line {start}: {error}") from error
-        found[name] = value
-        letters += len(value)
+            raise Invalid(f"{where}: {error}") from error
+        letters += len(found[name])
         if letters > LETTERS_MAX:
-            raise Invalid(f"line {start}: the values take more than {LETTERS_MAX >> 20} MiB")
+            raise Invalid(f"{where}: the values take more than {LETTERS_MAX >> 20} MiB")
         for missing in unset:
             why = f"variable {missing} is not set, so it is empty in {name}"
-            notes[f"line {start}: {why}; write $$ for a dollar sign"] = None
-        if rest:
-            notes[f"line {start}: what follows the closing quote of {name} is left out"] = None
-        line += text.count("\n", place, after) + 1
-        place = after + 1
+            notes[f"{where}: {why}; write $$ for a dollar sign"] = None
+        if has_rest:
+            notes[f"{where}: what follows the closing quote of {name} is left out"] = None
     return EnvFile(found, list(notes))
 
 
@@ -80,12 +104,10 @@ def _end_of_line(text: str, place: int) -> int:
     return len(text) if end < 0 else end
 
 
-def _value(
-    text: str, place: int, end: int, values: Mapping[str, str], unset: list[str]
-) -> tuple[str, int, str]:
+def _value(text: str, place: int, end: int, where: str) -> tuple[str, int, str]:
     """Return the value at `place`, the end of its last line, and the text after a closing quote.
 
-    Comments are left out.
+    Comments are left out. Variables are not filled in yet.
     """
     bare = text[place:end].strip()
     quote = bare[:1]
@@ -93,17 +115,17 @@ def _value(
         # A comment begins with a # after a space, and not after a tab. As in the manual of
         # compose, but unlike its program, it can also follow an empty value.
         plain = text[place:end].partition(" #")[0].strip()
-        return substitute(plain, values, unset.append), end, ""
+        return plain, end, ""
     first = text.index(quote, place) + 1
     inner = _QUOTED[quote].match(text, first)
     if inner is None or not text.startswith(quote, inner.end()):
-        raise Invalid("a quote is not closed")
+        raise Invalid(f"{where}: a quote is not closed")
     end = _end_of_line(text, inner.end())
     rest = text[inner.end() + 1 : end].strip()
     rest = "" if rest.startswith("#") else rest
     if quote == "'":
-        return inner[0].replace("\\'", "'"), end, rest
-    return substitute(_ESCAPE.sub(_escaped, inner[0]), values, unset.append), end, rest
+        return inner[0].replace("\\'", "'").replace("$", "$$"), end, rest
+    return _ESCAPE.sub(_escaped, inner[0]), end, rest
 
 
 def _escaped(match: re.Match[str]) -> str:
@@ -119,10 +141,15 @@ def parse_raw(text: str, outside: Mapping[str, str]) -> dict[str, str]:
     Each value is the whole text after "=". A line with only NAME takes the value from `outside`,
     and is ignored if NAME is not set there.
     """
-    lines = [line.lstrip() for line in text.split("\n")]
-    parts = [line.partition("=") for line in lines if line and not line.startswith("#")]
     return {
-        name: value if equals else outside[name]
-        for name, equals, value in parts
-        if equals or name in outside
+        one.name: outside[one.name] if one.text is None else one.text.replace("$$", "$")
+        for one in raw_lines(text)
+        if one.text is not None or one.name in outside
     }
+
+
+def raw_lines(text: str) -> Iterator[Line]:
+    for number, line in enumerate(map(str.lstrip, text.split("\n")), 1):
+        if line and not line.startswith("#"):
+            name, equals, value = line.partition("=")
+            yield Line(name, value.replace("$", "$$") if equals else None, f"line {number}")

@@ -12,7 +12,7 @@ from typing import Any
 
 from common.compose import builds, ports
 from common.compose.containers import split_host
-from common.compose.document import Override, Reset, refilled
+from common.compose.document import Filled, Override, Reset, refilled
 from common.compose.paths import Directory
 from common.compose.problems import Keys, Problems
 
@@ -162,6 +162,11 @@ def _with_mappings(holder: Tree, names: Iterable[str] = _ASSIGNMENTS) -> Tree:
 
 def _assigned(text: str) -> tuple[str, str | None]:
     name, found, after = text.partition("=")
+    if isinstance(text, Filled) and text.template.startswith(f"{name}="):
+        value = Filled(after)
+        value.unset, value.origin = text.unset, text.origin
+        value.template = text.template.removeprefix(f"{name}=")
+        return name, value
     return str(name), after if found else None
 
 

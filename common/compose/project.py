@@ -16,6 +16,8 @@ import msgspec
 from common.compose import document, env_files, merging
 from common.compose.decode_text import ReadFile, read_text
 from common.compose.document import Filled
+from common.compose.env_files import Line
+from common.compose.env_store import EnvStore
 from common.compose.merging import Tree
 from common.compose.names import without_dots
 from common.compose.paths import Directory, RelativeSource
@@ -23,6 +25,7 @@ from common.compose.problems import Keys, Problems
 from common.compose.section import Section
 from common.compose.variables import substitute
 from common.errors import Invalid
+from common.model.stack_inputs import PROJECT, StackInputs
 
 USUAL_NAMES = ("compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml")
 STDIN = Path("-")
@@ -44,6 +47,9 @@ class Project(msgspec.Struct, frozen=True):
     included: Mapping[Keys, Mapping[str, str]]  # variables of the objects from included files
     root: Path  # the directory of the first file, at which relative paths start
     is_on_disk: bool
+    env_store: EnvStore
+    shell: dict[str, str]  # the variables that are from no file
+    origins: Mapping[tuple[Keys, str], None]  # each text with variables, and its place
     override_note: str = ""  # how to read the override file that Compose would have read
 
     def variables(self, section: Section) -> Mapping[str, str]:
@@ -88,6 +94,8 @@ class Request(msgspec.Struct, frozen=True):
     env_files: tuple[Path, ...] = ()
     name: str = ""  # name of the stack
     is_on_disk: bool = True  # False: `directory` is a placeholder, as in the console
+    stored: StackInputs | None = None  # stands in for missing env files
+    overwrite_env: bool = False  # see `EnvStore`
 
 
 def load(request: Request, outside: Mapping[str, str], read_file: ReadFile) -> Project:
@@ -99,16 +107,8 @@ def load(request: Request, outside: Mapping[str, str], read_file: ReadFile) -> P
     problems = Problems()
     read_file = functools.cache(read_file)  # a pipe, such as /dev/stdin, can be read only once
     reader = _Files(read_file, request, problems)
-    environment, files, override_note = outside, request.files, ""
-    if not files:  # .env can set COMPOSE_FILE
-        environment = _variables(reader, request, request.directory, outside)
-        files = _chosen(reader, request.directory, environment, problems)
-        if not environment.get("COMPOSE_FILE"):
-            override_note = _override_note(reader, files[0], request.directory)
-    files = tuple(file if file == STDIN else _absolute(request.directory, file) for file in files)
-    directory = request.directory if files[0] == STDIN else files[0].parent
-    if request.files or directory != request.directory:
-        environment = _variables(reader, request, directory, environment)
+    files, override_note, environment = _locate(reader, request, outside, problems)
+    directory = reader.env_store.root
     loader = _Loader(files=reader, environment=environment, problems=problems)
     name = request.name or environment.get(_NAME, "") or loader.name(files)
     loader.environment |= {_NAME: name} if name else {}
@@ -123,8 +123,47 @@ def load(request: Request, outside: Mapping[str, str], read_file: ReadFile) -> P
         included=reader.included,
         root=directory,
         is_on_disk=request.is_on_disk,
+        env_store=reader.env_store,
+        shell=dict(outside),
+        origins=reader.origins,
         override_note=override_note,
     )
+
+
+def name_of(request: Request, outside: Mapping[str, str], read_file: ReadFile) -> str:
+    """Return the name that `load` finds, for which the stored variables are then read."""
+    if request.name:
+        return request.name
+    reader = _Files(read_file, request, problems := Problems())
+    files, _, environment = _locate(reader, request, outside, problems)
+    loader = _Loader(files=reader, environment=environment, problems=problems)
+    return environment.get(_NAME, "") or loader.name(files)
+
+
+def _locate(
+    reader: "_Files", request: Request, outside: Mapping[str, str], problems: Problems
+) -> tuple[tuple[Path, ...], str, dict[str, str]]:
+    """Return the compose files, the note on an override file, and the variables for the files."""
+    store, local = reader.env_store, list[Line]()
+
+    def variables(notes: Problems) -> dict[str, str]:
+        lines = store.choose(PROJECT, local if store.project_files else None)
+        return {**evaluate_env(lines, outside, notes), **outside}
+
+    environment, files, override_note = outside, request.files, ""
+    if not files:  # .env can set COMPOSE_FILE
+        local += reader.project_lines(_env_paths(reader, request, request.directory, outside))
+        environment = variables(Problems())
+        files = _chosen(reader, request.directory, environment, problems)
+        if not environment.get("COMPOSE_FILE"):
+            override_note = _override_note(reader, files[0], request.directory)
+    files = tuple(file if file == STDIN else _absolute(request.directory, file) for file in files)
+    store.root = request.directory if files[0] == STDIN else files[0].parent
+    if request.files or store.root != request.directory:
+        known = {line.name for line in local if line.text is not None}
+        more = reader.project_lines(_env_paths(reader, request, store.root, environment))
+        local += [line for line in more if line.name not in known]
+    return files, override_note, variables(problems)
 
 
 def _absolute(directory: Path, file: Path | str) -> Path:
@@ -155,21 +194,17 @@ def _override_note(reader: "_Files", file: Path, directory: Path) -> str:
     return ""
 
 
-def _variables(
+def _env_paths(
     reader: "_Files", request: Request, directory: Path, outside: Mapping[str, str]
-) -> dict[str, str]:
-    """Return the variables in `outside` and in env files. `outside` has priority.
-
-    The env files are those in `request`, or else those in COMPOSE_ENV_FILES, or else
-    `directory`/.env.
-    """
+) -> list[Path]:
+    """Return the env files in `request`, or else in COMPOSE_ENV_FILES, or else `directory`/.env."""
     named = request.env_files or tuple(
         map(Path, filter(None, outside.get("COMPOSE_ENV_FILES", "").split(",")))
     )
     if not named:
         is_off = outside.get("COMPOSE_DISABLE_ENV_FILE", "").lower() in ("1", "true")
         named = (directory / ".env",) if not is_off and reader.exists(directory / ".env") else ()
-    return reader.variables([_absolute(request.directory, file) for file in named], outside)
+    return [_absolute(request.directory, file) for file in named]
 
 
 class _Files:
@@ -179,6 +214,8 @@ class _Files:
         """In messages, the paths of files in the request's directory are relative to it."""
         self.are_on_disk = request.is_on_disk
         self.included: dict[Keys, Mapping[str, str]] = {}
+        self.env_store = EnvStore(request.stored, overwrite=request.overwrite_env)
+        self.origins: dict[tuple[Keys, str], None] = {}
         self._read_file = read_file
         self._directory = request.directory
         self._problems = problems
@@ -224,6 +261,21 @@ class _Files:
             limit = LETTERS_MAX >> 20
             raise Invalid(f"the files take more than {limit} MiB with their variables filled in")
 
+    def project_lines(self, paths: Iterable[Path]) -> list[Line]:
+        """Return the lines of these env files. Those that are stored may be missing."""
+        store, found = self.env_store, list[Line]()
+        for path in paths:
+            if self.exists(path) or not (store.inputs and path.name in store.inputs.project_files):
+                name = shown(path, self._directory)
+                found += env_files.lines(read_text(self._read_file, path, name), f"{name}: ")
+                store.project_files.append(path.name)
+            else:  # it may have overridden the earlier files, which often have only defaults
+                stored = store.choose(PROJECT, None)
+                names = {line.name for line in stored}
+                found = [*(line for line in found if line.name not in names), *stored]
+                store.missing.add(PROJECT)
+        return found
+
     def variables(self, paths: Iterable[Path], outside: Mapping[str, str]) -> dict[str, str]:
         """Return the variables in `outside` and in the env files `paths`. `outside` has priority.
 
@@ -231,9 +283,8 @@ class _Files:
         """
         found: dict[str, str] = {}
         for path in paths:
-            name = shown(path, self._directory)
-            text = read_text(self._read_file, path, name)
-            found |= read_env(text, name, outside, self._problems, found)
+            lines, _ = self.env_store.read(self._read_file, path, shown(path, self._directory))
+            found |= evaluate_env(lines, outside, self._problems, found)
         return {**found, **outside}
 
 
@@ -242,20 +293,16 @@ def shown(path: Path, directory: Path) -> str:
     return str(path.relative_to(directory) if path.is_relative_to(directory) else path)
 
 
-def read_env(
-    text: str,
-    file: str,
+def evaluate_env(
+    lines: Iterable[Line],
     outside: Mapping[str, str],
     problems: Problems,
     earlier: Mapping[str, str] | None = None,
 ) -> dict[str, str]:
-    """Return the variables that the text of `file` sets. Raises Invalid."""
-    try:
-        found = env_files.parse(text, outside, earlier)
-    except Invalid as error:
-        raise Invalid(f"{file}: {error}") from error
+    """Return the variables that these lines set. Raises Invalid."""
+    found = env_files.evaluate(lines, outside, earlier)
     for note in found.notes:
-        problems.note((), f"{file}: {note}")
+        problems.note((), note)
     return found.values
 
 
@@ -348,7 +395,8 @@ class _Loader:
         if filled == text:
             return text
         self._files.count_letters(len(filled))
-        filled.unset = tuple(missing)
+        filled.unset, filled.template, filled.origin = tuple(missing), str(text), (keys, str(text))
+        self._files.origins[filled.origin] = None
         for name in missing:
             why = f"variable {name} is not set: it is empty (write ${{{name}:-}} to say so)"
             self._problems.note((), why)
@@ -368,8 +416,9 @@ class _Loader:
         self._files.count_include(files[0])
         there = _absolute(directory, project_directory) if project_directory else files[0].parent
         env = [_absolute(directory, name) for name in named]
-        if not env and self._files.exists(there / ".env"):
-            env = [there / ".env"]
+        usual = there / ".env"
+        if not env and (self._files.exists(usual) or self._files.env_store.has(usual)):
+            env = [usual]
         own = self._files.variables(env, self.environment)
         loader = _Loader(files=self._files, environment=own, problems=self._problems, above=above)
         trees = (tree for file in files for tree in loader.whole(file, there))

@@ -4,28 +4,51 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import Any
 
+from common.docker.image_reference import SHARED_HOST
 from common.errors import Invalid
-from common.model import project_mounts
+from common.model import extension_labels, project_mounts
 from common.printable import printable
 
 SHOWN_MAX = 60  # maximum length of a value in characters
 _ORDER = "order of variables"
 _DIGEST = re.compile(r"(@sha256:[0-9a-f]{12})[0-9a-f]{52}\Z")
+_MOUNTED = "path "
+# Fields that only group others in the API
+_GROUPS = ("TaskTemplate", "ContainerSpec", "EndpointSpec", "DNSConfig", "Replicated")
+# The keys of compose files that are not the API's name in snake case
+_KEYS = {
+    "Args": "command", "Command": "entrypoint", "Env": "environment", "Dir": "working_dir",
+    "Groups": "group_add", "OpenStdin": "stdin_open", "Privileges": "security_opt",
+    "Hosts": "extra_hosts", "Nameservers": "dns", "Search": "dns_search", "Options": "dns_opt",
+    "CapabilityAdd": "cap_add", "CapabilityDrop": "cap_drop", "Mounts": "volumes",
+    "LogDriver": "logging", "Data": "content", "Templating": "template_driver",
+    "Resources": "deploy.resources", "RestartPolicy": "restart", "Placement": "deploy.placement",
+    "UpdateConfig": "deploy.update_config", "RollbackConfig": "deploy.rollback_config",
+    "Mode": "deploy.mode", "APISocket": f"label {extension_labels.API}",
+}  # fmt: skip
+_KEYS_OF_LABELS = {
+    extension_labels.DEPENDS_ON: "depends_on",
+    extension_labels.DEVICES: "devices",
+    extension_labels.SOURCES: "build",
+}
+
+Path = tuple[str, ...]
 
 
-def _differences(old: Any, new: Any, name: str = "") -> Iterator[tuple[str, Any, Any]]:
-    """Yield the name and both values of each field in which two JSON values differ."""
+def _differences(old: Any, new: Any, path: Path = ()) -> Iterator[tuple[Path, Any, Any]]:
+    """Yield the path and both values of each field in which two JSON values differ."""
     if isinstance(old, dict) and isinstance(new, dict):
-        if name == "ContainerSpec":
+        is_container = path[-1:] == ("ContainerSpec",)
+        if is_container:
             (rest, before), (new_rest, after) = _split_paths(old), _split_paths(new)
             if before != after:
                 old, new = rest, new_rest
                 yield from _differences(before, after)
         for key in sorted({*old, *new}):
-            if (name, key) != ("ContainerSpec", "RestrictedImage"):  # it only follows the image
-                yield from _differences(old.get(key), new.get(key), key)
+            if not is_container or key != "RestrictedImage":  # it only follows the image
+                yield from _differences(old.get(key), new.get(key), (*path, key))
     elif old != new:
-        yield name, old, new
+        yield path or ("",), old, new
 
 
 def _split_paths(container: dict[str, Any]) -> tuple[dict[str, Any], dict[str, list[Any]]]:
@@ -38,7 +61,9 @@ def _split_paths(container: dict[str, Any]) -> tuple[dict[str, Any], dict[str, l
     files = {(one.get("File") or {}).get("Name"): one for one in secrets}
     others, paths = dict(files), dict[str, list[Any]]()
     for mount in mounts:
-        own = paths.setdefault(f"path {printable(mount.source or mount.target)[:SHOWN_MAX]}", [])
+        own = paths.setdefault(
+            f"{_MOUNTED}{printable(mount.source or mount.target)[:SHOWN_MAX]}", []
+        )
         own.append(mount)
         for name in mount.secrets:
             own.append(files.get(project_mounts.ARCHIVES + name))
@@ -48,7 +73,7 @@ def _split_paths(container: dict[str, Any]) -> tuple[dict[str, Any], dict[str, l
 
 def changed(old: Any, new: Any) -> Iterator[str]:
     """Return the names of the fields in which two JSON values differ."""
-    return (name for name, _, _ in _differences(old, new))
+    return (path[-1] for path, _, _ in _differences(old, new))
 
 
 def described(old: Any, new: Any) -> Iterator[str]:
@@ -56,17 +81,65 @@ def described(old: Any, new: Any) -> Iterator[str]:
 
     The values of environment variables and the data of secrets and configs are never shown.
     """
-    for name, before, after in _differences(old, new):
+    for (*above, name), before, after in _differences(old, new):
+        # Variables often end up in the labels and options that other programs read.
+        is_foreign = above[-1:] in (["Labels"], ["Options"]) and not name.startswith("shoal.")
         # A label may have the name Env, too, but its value is a text
         if name == "Env" and isinstance(before or after, list | tuple):
-            variables = dict.fromkeys(
-                line.partition("=")[0] for line in sorted({*(before or ())} ^ {*(after or ())})
-            )
-            yield f"Env: {', '.join(variables) or _ORDER}"
-        elif name != "Data" and _may_show(before) and _may_show(after):
+            yield f"Env: {_variables(before, after)}"
+        elif name != "Data" and not is_foreign and _may_show(before) and _may_show(after):
             yield f"{name}: {_shown(before)} → {_shown(after)}"
         else:
             yield name
+
+
+def compose_keys(old: Any, new: Any) -> tuple[str, ...]:
+    """Return the differences as keys of a compose file. Only images and replicas have values."""
+    found = list(_differences(old, new))
+    if any(path[-2:] == ("ContainerSpec", "Image") for path, _, _ in found):
+        found = [one for one in found if not _has_only_platforms(*one)]  # they follow the image
+    return tuple(dict.fromkeys(_compose_key(*one) for one in found))
+
+
+def _has_only_platforms(path: Path, before: Any, after: Any) -> bool:
+    if path == ("TaskTemplate", "Placement"):
+        return {*(before or after or ())} <= {"Platforms"}
+    return path[-2:] == ("Placement", "Platforms")
+
+
+def _compose_key(path: Path, before: Any, after: Any) -> str:
+    match [name for name in path if name not in _GROUPS]:
+        case []:
+            return {"EndpointSpec": "ports", "DNSConfig": "dns"}.get(path[-1], "image")
+        case ["Env"]:
+            return f"environment: {_variables(before, after)}"
+        case ["Image"]:
+            old, new = (str(one).partition("@")[0] for one in (before, after))
+            if new.startswith(f"{SHARED_HOST}/"):
+                return "build"
+            old = old.removeprefix(f"{SHARED_HOST}/")
+            return "image" if old == new else printable(f"image: {old} → {new}")
+        case ["Mode", "Replicas"]:
+            return f"deploy.replicas: {_shown(before)} → {_shown(after)}"
+        case ["Mode"] if "EndpointSpec" in path:
+            return "deploy.endpoint_mode"
+        case ["Labels", name]:
+            return _KEYS_OF_LABELS.get(name) or f"label {printable(name)[:SHOWN_MAX]}"
+        case [name] if name.startswith(_MOUNTED):
+            return name.removeprefix(_MOUNTED)
+        case ["Healthcheck" | "UpdateConfig" | "RollbackConfig" | "Resources" as name, inner, *_]:
+            return f"{_key(name)}.{_key(inner)}"
+        case names:
+            return _key(names[0])
+
+
+def _key(field: str) -> str:
+    return _KEYS.get(field) or re.sub("(?<=[a-z])(?=[A-Z])", "_", field).lower()
+
+
+def _variables(before: Iterable[str] | None, after: Iterable[str] | None) -> str:
+    lines = sorted({*(before or ())} ^ {*(after or ())})
+    return ", ".join(dict.fromkeys(line.partition("=")[0] for line in lines)) or _ORDER
 
 
 def variables_in(texts: Iterable[str]) -> Iterator[str]:

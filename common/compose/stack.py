@@ -6,11 +6,10 @@ from pathlib import Path
 
 from common.compose import builds, document, env_files, merging, services
 from common.compose.containers import Spec, compact, mounts
-from common.compose.decode_text import read_text
 from common.compose.document import unset_variable
 from common.compose.names import implied_aliases
 from common.compose.problems import Keys, Problems
-from common.compose.project import Project, active_services, read_env, shown
+from common.compose.project import Project, active_services, evaluate_env, shown
 from common.compose.section import Section
 from common.compose.start_order import start_order
 from common.compose.subnet_size import shortage
@@ -264,11 +263,12 @@ class _Stack:
             file.report_unknown_keys()
             try:
                 name = shown(path, self._project.directory)
-                text = read_text(self._project.read_file, path, name)
+                store, read = self._project.env_store, self._project.read_file
+                lines, text = store.read(read, path, name, is_raw=bool(is_raw))
                 if is_raw:
-                    found |= env_files.parse_raw(text, present)
+                    found |= evaluate_env(lines, present, section.problems)
                     continue
-                values = read_env(text, name, outside, section.problems, found)
+                values = evaluate_env(lines, outside, section.problems, found)
                 self._compare(text, values, keys)
                 found |= values
             except Invalid as error:

@@ -20,6 +20,7 @@ from common.compose.section import Section
 from common.compose.stack_labels import UNTRANSLATED
 from common.errors import Invalid
 from common.model import extension_labels
+from common.model.stack_inputs import StackInputs
 
 _SHM = "/dev/shm"
 
@@ -31,6 +32,8 @@ class Deployed(NamedTuple):
     labels: Mapping[str, str] = {}
     read_tree: Callable[[], Tree] = dict
     source: str = ""
+    inputs: StackInputs | None = None
+    pending: Mapping[str, Spec] = {}  # the specs of the last deployment, unless it has succeeded
 
 
 class _Service(NamedTuple):

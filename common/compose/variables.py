@@ -17,6 +17,7 @@ from common.errors import Invalid
 LETTERS_MAX = 1 << 20  # maximum length of one text after variables are filled in
 DEPTH_MAX = 20  # maximum depth of variables in the defaults of other variables
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+_REFERENCE = re.compile(rf"\$\$|\$\{{?({_NAME.pattern})")
 _BRACES = re.compile(r"[{}]")
 _OPERATOR = re.compile(r":?[-?+]")
 
@@ -45,6 +46,11 @@ def substitute(
             raise Invalid(f"{text[:40]!r}… {why}")
         result.append(filled)
     return "".join(result) + text[place:]
+
+
+def names_in(text: str) -> set[str]:
+    """Return the names of the variables that `text` refers to."""
+    return set(_REFERENCE.findall(text)) - {""}
 
 
 def _variable(

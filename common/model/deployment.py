@@ -76,6 +76,7 @@ class Request(Model, frozen=True, kw_only=True):
     message: str = ""
     after: int | None = None
     request_id: str = ""
+    author: str = ""  # the user's name in git, as many share one login; nobody checks it
 
 
 class DeploymentRequest(Request, frozen=True, kw_only=True):

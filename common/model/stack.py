@@ -11,6 +11,7 @@ from common.model.image import RegistryAuth
 from common.model.network import NetworkSpec
 from common.model.secret import ConfigSpec, SecretSpec
 from common.model.service import ServiceSpec
+from common.model.stack_inputs import StackInputs
 
 
 class StackSpec(Annotations, frozen=True, kw_only=True):
@@ -30,6 +31,7 @@ class StackSpec(Annotations, frozen=True, kw_only=True):
     credentials: dict[str, RegistryAuth] = {}
     kept_secrets: tuple[str, ...] = ()
     kept_configs: tuple[str, ...] = ()
+    inputs: StackInputs | None = None  # None keeps the stored variables
 
 
 class Stack(Object, frozen=True, kw_only=True):
@@ -37,13 +39,14 @@ class Stack(Object, frozen=True, kw_only=True):
 
     spec: Annotations
     source: str = ""
+    inputs: StackInputs | None = None
 
 
 class StackPart(Model, frozen=True, kw_only=True):
     """One object of a stack, and what a deployment does to it.
 
-    `kind` is service, network, secret or config. `action` is create, update, keep or remove.
-    `changed` lists the differences of the spec as readable texts.
+    `kind` is service, network, secret, config or variables. `action` is create, update, keep or
+    remove. `changed` lists the differences of the spec as readable texts.
     """
 
     kind: str
@@ -51,3 +54,5 @@ class StackPart(Model, frozen=True, kw_only=True):
     name: str
     id: str = msgspec.field(default_factory=str)
     changed: tuple[str, ...] = ()
+    keys: tuple[str, ...] | None = None  # `changed`, in the words of compose files
+    title: str = ""  # of a secret that has files of the project: their path

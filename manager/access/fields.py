@@ -16,6 +16,7 @@ from common.model import base, mounts, network, node, secret, service, task
 from common.model.deployment import DeploymentRequest, RollbackRequest
 from common.model.image import RegistryAuth
 from common.model.stack import Stack, StackSpec
+from common.model.stack_inputs import EnvFile, StackInputs, Variable
 from common.model.stack_run import RunConfig
 from manager.access import labels
 
@@ -94,10 +95,16 @@ WRITTEN: dict[type[Struct], Fields] = {
     secret.Driver: Fields("name options"),
     StackSpec: Fields(
         "name labels services networks secrets configs source credentials kept_secrets kept_configs"
+        " inputs"
     ),
+    StackInputs: Fields("files project_files template directory shell fixed limited_to"),
+    EnvFile: Fields("path variables"),
+    Variable: Fields("name text is_pinned"),
     RegistryAuth: Fields("username password auth serveraddress identitytoken registrytoken"),
-    DeploymentRequest: Fields("message after request_id stack prune rollback_on_failure notes"),
-    RollbackRequest: Fields("message after request_id to"),
+    DeploymentRequest: Fields(
+        "message after request_id author stack prune rollback_on_failure notes"
+    ),
+    RollbackRequest: Fields("message after request_id author to"),
     RunConfig: Fields("service cmd entrypoint env user working_dir tty console_size"),
 }
 
@@ -159,7 +166,7 @@ SHOWN: dict[type[Struct], Fields] = {kind: WRITTEN[kind] for kind in _AS_WRITTEN
     secret.Config: Fields(f"{_OBJECT} data_version needed_by spec"),
     secret.SecretSpec: Fields("name labels", "data driver templating"),
     secret.ConfigSpec: Fields("name labels", "data templating"),
-    Stack: Fields(f"{_OBJECT} spec", "source"),
+    Stack: Fields(f"{_OBJECT} spec", "source inputs"),
     node.Node: Fields(
         f"{_OBJECT} spec description status role manager_status index boot_id spec_version",
         "certificate_issued_at certificate_digest certificate_before listener volumes checks",

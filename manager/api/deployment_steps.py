@@ -14,7 +14,7 @@ from common.model.stack import StackPart, StackSpec
 from common.model.task import Task
 from manager.api import stacks
 from manager.api.stacks import Outcome
-from manager.deployments import order, progress
+from manager.deployments import order, progress, scale
 from manager.deployments.contents import Contents, has_task_spec
 from manager.orchestrator import conflicts, dependencies, update
 from manager.orchestrator.cron_jobs import run_again
@@ -117,7 +117,8 @@ def apply(
     What has left the stack is removed with the last service, or when its successor needs that.
     Raises the errors of `Stacks.deploy`.
     """
-    specs, names = {spec.name: spec for spec in wish.stack.services}, set(names)
+    stack = scale.with_current(tx, wish.stack, wish.keep_scale)  # also if scaled while held
+    specs, names = {spec.name: spec for spec in stack.services}, set(names)
     due = [step for step in deployment.steps if step.name in names]
     is_last = all(step.name in names for step in deployment.steps if step.is_held)
     leaving = [
@@ -218,7 +219,7 @@ def with_stored_ids(view: View, parts: Outcome) -> Outcome:
     """Return the `parts` of a rehearsal with the ids in `view`. A held new service has none."""
 
     def stored(part: StackPart) -> StackPart:
-        if part.action == "remove":
+        if part.action == "remove" or part.kind not in _KINDS:
             return part
         found = view.find(_KINDS[part.kind], name=part.name)
         return replace(part, id=found[0].id if found else "")

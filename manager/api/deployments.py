@@ -39,10 +39,10 @@ from common.model.task import Task
 from common.releases import is_older
 from manager.access import shares
 from manager.access.judge import judge
-from manager.api import admission, deployment_steps, service_warnings
+from manager.api import admission, deployment_steps, service_warnings, stack_inputs
 from manager.api.stacks import Outcome, Stacks, remove_part
 from manager.audit.changes import record_changes
-from manager.deployments import contents, history, order, progress
+from manager.deployments import contents, history, order, progress, scale
 from manager.deployments.contents import Contents
 from manager.deployments.setbacks import Failure
 from manager.deployments.shown import ShownDeployment, shown
@@ -134,7 +134,8 @@ class Deployments:
         """Start a deployment. Raises the errors of `Stacks.deploy`; nothing has changed then."""
         _check(request)
         spec = await self._stacks.calculated(request.stack, self.prepared)
-        return await self._start(spec, request, lambda tx: self._begin(tx, spec, request))
+        with stack_inputs.with_rights_of_author(spec):
+            return await self._start(spec, request, lambda tx: self._begin(tx, spec, request))
 
     async def roll_back(self, stack: str, request: RollbackRequest) -> Started:
         """Start a deployment with the specs of an earlier one. Raises the errors of `deploy`."""
@@ -148,6 +149,7 @@ class Deployments:
 
     def plan(self, tx: Tx, spec: StackSpec, *, prune: bool) -> Outcome:
         """Make all changes of a deployment at once, for a dry run."""
+        spec = scale.with_current(tx, spec, scale.kept(tx, spec.name, scale.unnumbered(spec)))
         parts = self._rehearse(tx, spec, prune=prune)
         if any(part.action != "keep" for part in parts):
             for part in parts:
@@ -178,7 +180,8 @@ class Deployments:
                 return self.absence_warnings([step.name for step in deployment.steps])
             view = self._store.shown(wanted)
             services = (one for s in deployment.steps for one in view.find(Service, name=s.name))
-            return tuple(text for one in services for text in service_warnings.warnings(view, one))
+            found = (text for one in services for text in service_warnings.warnings(view, one))
+            return (*found, *scale.warnings(contents.of(deployment)))
 
         return Started(
             deployment=await self._shown(self._store.view(), deployment),
@@ -193,14 +196,16 @@ class Deployments:
         asked = DeploymentRequest(
             message=request.message or target.message,
             request_id=request.request_id,
+            author=request.author,
             notes=target.notes,
         )
-        return self._begin(tx, spec, asked, rollback_to=target.number)
+        return self._begin(tx, spec, asked, target)
 
     def _restore(self, tx: Tx, target: Deployment) -> Outcome:
         spec = self.prepared(contents.for_rollback(tx, target))
         _free_proxy_ports(tx, spec)
-        parts = self._rehearse(tx, spec, prune=True)
+        keep = scale.kept(tx, spec.name, scale.unnumbered_in(contents.of(target)))
+        parts = self._rehearse(tx, scale.with_current(tx, spec, keep), prune=True)
         for service in of_stack(tx, target.stack, Service):
             deployment_steps.skip_run(tx, service)
         return parts
@@ -213,8 +218,13 @@ class Deployments:
         return self._stacks.write(copy, spec, prune=prune)
 
     def _begin(
-        self, tx: Tx, spec: StackSpec, request: DeploymentRequest, rollback_to: int = 0
+        self, tx: Tx, spec: StackSpec, request: DeploymentRequest, target: Deployment | None = None
     ) -> _Begun:
+        """`target` is the deployment to which a rollback goes."""
+        rollback_to = target.number if target else 0
+        unnumbered = scale.unnumbered_in(contents.of(target)) if target else scale.unnumbered(spec)
+        keep_scale = scale.kept(tx, spec.name, unnumbered)
+        spec = scale.with_current(tx, spec, keep_scale)
         now, name = self._clock.now(), spec.name
         # Before the rehearsal, which has to keep the secrets and configs for a rollback, too.
         earlier = history.of(tx, name) or self._as_found(tx, name, now)
@@ -226,10 +236,15 @@ class Deployments:
         if request.rollback_on_failure:
             self._check_way_back(wanted, earlier)
         stack = contents.with_asked_scale(contents.copy_of(wanted, name), spec)
+        unpruned = {one.name for one in stack.services} - {one.name for one in spec.services}
+        unnumbered += scale.kept(tx, name, sorted(unpruned))
         latest = next(iter(earlier), None)
         if latest is not None and (kept := _as_wanted(tx, latest, stack, parts, now)):
             if kept.state == SUCCEEDED:  # credentials and the compose file can still be new
                 parts = self._stacks.write(tx, spec, prune=request.prune)
+                same = replace(contents.of(kept), stack=stack, unnumbered=unnumbered)
+                if same != contents.of(kept):  # for a rollback to it
+                    kept = tx.put(replace(kept, packed=contents.pack(same)))
             else:
                 kept = deployment_steps.give_credentials(tx, kept, spec)
                 goes_back = kept.rollback_on_failure or request.rollback_on_failure
@@ -252,12 +267,18 @@ class Deployments:
         spared |= {step.service_id for step in steps}
         self._stacks.write_shared(tx, spec, spared)
         first = [step.name for step in steps if not step.awaits]
-        wish = Contents(stack=stack, parts=parts)
+        wish = Contents(
+            stack=stack,
+            parts=parts,
+            author=clipped(request.author),
+            unnumbered=unnumbered,
+            keep_scale=keep_scale,
+        )
         deployment = deployment_steps.apply(tx, self._ids, deployment, wish, first, now)
         self._stacks.write_source(tx, spec)
         parts = deployment_steps.with_stored_ids(tx, parts)
         changes = tuple(part for part in parts if part.action != "keep")
-        deployment = tx.put(_with_contents(tx, deployment, Contents(stack=stack, parts=changes)))
+        deployment = tx.put(_with_contents(tx, deployment, replace(wish, parts=changes)))
         for old in history.expired(history.of(tx, name)):
             tx.delete(Deployment, old.id)
         return _Begun(deployment, parts, wanted)

@@ -15,23 +15,28 @@ from msgspec.structs import replace
 
 from common.apart import STEPS_ON_LOOP, calculate
 from common.clock import Clock
-from common.compose.spec_diff import described
+from common.compose.spec_diff import compose_keys, described
 from common.docker.list_filters import has_label
 from common.errors import Conflict, Invalid, NotFound
 from common.ids import Ids
-from common.model import extension_labels, task_template
+from common.model import extension_labels, project_mounts, task_template
+from common.model.access import AccessRole
+from common.model.audit import clipped
 from common.model.base import Annotations, Model, to_builtins
-from common.model.deployment import Deployment
+from common.model.caller import restricted_caller
+from common.model.deployment import SUCCEEDED, Deployment
 from common.model.image import RegistryAuth
 from common.model.network import IPAM, OVERLAY, Network, NetworkSpec
 from common.model.secret import Config, ConfigSpec, Secret, SecretSpec
 from common.model.service import Service, ServiceSpec
 from common.model.stack import Stack, StackPart, StackSpec
+from common.model.stack_inputs import StackInputs
 from common.model.stack_run import is_run
 from manager.access.judge import check_names
-from manager.api import admission, networks, services, validate
+from manager.api import admission, networks, services, stack_inputs, validate
 from manager.api.list_filters import Filters, Test, select
 from manager.api.secrets import K, S, SecretsAndConfigs
+from manager.deployments import contents, history
 from manager.orchestrator import conflicts, secret_versions
 from manager.routes import checks as route_checks
 from manager.specs import cluster_volumes, pull_credentials, sight
@@ -63,6 +68,10 @@ class StackSummary(Model, frozen=True, kw_only=True):
     configs: int = msgspec.field(default_factory=int)
     labels: dict[str, str] = msgspec.field(default_factory=dict)
     source: str = ""
+    template: str = ""  # `source` with its references to variables, if it has any
+    # Only from `get_with_inputs`. `pending`: the last deployment's specs, unless it has succeeded.
+    inputs: StackInputs | None = None
+    pending: tuple[ServiceSpec, ...] = ()
 
 
 class Stacks:
@@ -106,6 +115,17 @@ class Stacks:
         if name not in found:
             raise not_found("stack", name, found)
         return found[name]
+
+    def get_with_inputs(self, name: str) -> StackSummary:
+        """Return a stack with its variables. Raises NotFound and Forbidden."""
+        found, view = self.get(name), self._store.view()
+        if (caller := restricted_caller()) and caller.role is not AccessRole.DEPLOY:
+            raise caller.lacks(AccessRole.DEPLOY)
+        for last in history.of(view, name)[:1]:
+            if last.state != SUCCEEDED:
+                found = replace(found, pending=contents.of(last).stack.services)
+        stack = next(iter(view.find(Stack, name=name)), None)
+        return replace(found, inputs=stack.inputs if stack else None)
 
     async def deploy(self, spec: StackSpec, *, prune: bool = True) -> Outcome:
         """Deploy a stack. With `prune`, remove its objects that are not in `spec`.
@@ -154,7 +174,8 @@ class Stacks:
         # New versions of secrets and configs also change services, so remember the services as
         # they were before.
         before = {old.spec.name.lower(): old for old in of_stack(tx, spec.name, Service)}
-        parts = self.write_shared(tx, spec)
+        parts = [*stack_inputs.changes(next(iter(tx.find(Stack, name=spec.name)), None), spec)]
+        parts += self.write_shared(tx, spec)
         # Remove services before new ones are stored, because these may use the same ports.
         parts += remove_others(Service, spec.services)
         parts += self._put_services(tx, spec, before)
@@ -162,7 +183,7 @@ class Stacks:
         parts += remove_others(Secret, spec.secrets)
         parts += remove_others(Config, spec.configs)
         self.write_source(tx, spec)
-        return tuple(parts)
+        return _with_titles(parts, [*(old.spec for old in before.values()), *spec.services])
 
     def write_shared(self, tx: Tx, spec: StackSpec, spared: Collection[str] = ()) -> Parts:
         """Write the networks, secrets and configs of a stack, and which volumes it shares.
@@ -193,12 +214,13 @@ class Stacks:
             # First, or its secrets and configs would be kept for rollbacks.
             for deployment in tx.find(Deployment, stack=name):
                 tx.delete(Deployment, deployment.id)
+            specs = [service.spec for service in of_stack(tx, name, Service)]
             parts = [part for kind in KINDS for part in _remove_others(tx, name, kind, ())]
             if not parts:
                 raise not_found("stack", name, filter(None, names(self._store.shown(tx))))
             for stack in tx.find(Stack, name=name):
                 tx.delete(Stack, stack.id)
-            return tuple(parts)
+            return _with_titles(parts, specs)
 
         return await self.commit(write, StackSpec(name=name))
 
@@ -243,12 +265,18 @@ class Stacks:
         return [_part(service, "" if old else "create", old) for service, old in pairs]
 
     def write_source(self, tx: Tx, spec: StackSpec) -> None:
-        """Write the compose file and the labels of a stack."""
+        """Write the compose file, the variables and the labels of a stack."""
         stored = Annotations(name=spec.name, labels=spec.labels)
         old = next(iter(tx.find(Stack, name=spec.name)), None)
         id = old.id if old is not None else self._ids.new()
-        stack = Stack(id=id, spec=stored, source=spec.source)
-        if old is None or (old.spec, old.source) != (stack.spec, stack.source):
+        stack = Stack(
+            id=id, spec=stored, source=spec.source, inputs=stack_inputs.to_store(old, spec)
+        )
+        if old is None or (old.spec, old.source, old.inputs) != (
+            stored,
+            stack.source,
+            stack.inputs,
+        ):
             tx.put(stack)
 
 
@@ -440,21 +468,30 @@ def _part(part: Part, action: str, old: Part | None = None) -> StackPart:
 
     If `action` is "", compare `part` with `old` to find the action.
     """
-    fields: tuple[str, ...] = ()
-    if old is not None:
-        fields = tuple(dict.fromkeys(described(to_builtins(old.spec), to_builtins(part.spec))))
+    pair = (to_builtins(old.spec), to_builtins(part.spec)) if old is not None else ({}, {})
+    fields = tuple(dict.fromkeys(described(*pair)))
     return StackPart(
         kind=type(part).__name__.lower(),
         action=action or ("update" if fields else "keep"),
         name=part.spec.name,
         id=part.id,
         changed=fields,
+        keys=compose_keys(*pair) if fields else None,
     )
+
+
+def _with_titles(parts: Iterable[StackPart], specs: Iterable[ServiceSpec]) -> Outcome:
+    mounts = (one for spec in specs for one in project_mounts.of(spec.task_template.container_spec))
+    paths = {("secret", name): clipped(one.source) for one in mounts for name in one.secrets}
+    return tuple(replace(part, title=paths.get((part.kind, part.name), "")) for part in parts)
 
 
 def _summary(view: View, name: str, counts: dict[str, Any]) -> StackSummary:
     for stack in view.find(Stack, name=name):
-        return StackSummary(name=name, labels=stack.spec.labels, source=stack.source, **counts)
+        template = (stack.inputs.template or "") if stack.inputs else ""
+        return StackSummary(
+            name=name, labels=stack.spec.labels, source=stack.source, template=template, **counts
+        )
     return StackSummary(name=name, **counts)
 
 

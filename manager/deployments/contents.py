@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import msgspec
 from msgspec.structs import replace
 
-from common.compose.spec_diff import described
+from common.compose.spec_diff import compose_keys, described
 from common.errors import Conflict
 from common.model import routes
 from common.model.base import Model, to_builtins
@@ -31,6 +31,10 @@ class Contents(Model, frozen=True, kw_only=True):
 
     stack: StackSpec
     parts: tuple[StackPart, ...] = ()
+    author: str = ""
+    # The services without a number of replicas in the file, and those that keep their current one
+    unnumbered: tuple[str, ...] | None = None
+    keep_scale: tuple[str, ...] = ()
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -58,6 +62,7 @@ def copy_of(view: View, name: str) -> StackSpec:
         name=name,
         labels=stored.spec.labels if stored is not None else {},
         source=stored.source if stored is not None else "",
+        inputs=stored.inputs if stored is not None else None,
         services=tuple(_by_name(view, service.spec) for service in services),
         networks=tuple(network.spec for network in of_stack(view, name, Network)),
         secrets=tuple(replace(one.spec, data=b"") for one in of_stack(view, name, Secret)),
@@ -169,10 +174,17 @@ def changes_since(view: View, deployment: Deployment) -> Iterator[StackPart]:
         if spec is None:
             yield StackPart(kind="service", action="create", name=name, id=service.id)
             continue
-        pair = (to_builtins(_without_scale(one)) for one in (spec, _by_name(view, service.spec)))
+        if name in (contents.unnumbered or ()):
+            spec = replace(spec, mode=service.spec.mode)
+        pair = [to_builtins(_without_scale(one)) for one in (spec, _by_name(view, service.spec))]
         if texts := tuple(dict.fromkeys(described(*pair))):
             yield StackPart(
-                kind="service", action="update", name=name, id=service.id, changed=texts
+                kind="service",
+                action="update",
+                name=name,
+                id=service.id,
+                changed=texts,
+                keys=compose_keys(*pair),
             )
     for name in wanted:
         if name not in held or held[name].service_id:

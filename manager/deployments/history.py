@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from common.errors import Invalid
 from common.model.cluster import Cluster
 from common.model.deployment import SUCCEEDED, Deployment
+from common.model.stack_inputs import changed_names
 from common.releases import is_older
 from manager.deployments import contents
 from manager.store.view import View
@@ -75,5 +76,7 @@ def _is_good(deployment: Deployment) -> bool:
 
 
 def _has_same_specs(one: Deployment, other: Deployment) -> bool:
-    is_same = contents.of(one).stack.services == contents.of(other).stack.services
-    return is_same and set(one.files) == set(other.files)
+    first, second = contents.of(one).stack, contents.of(other).stack
+    if first.inputs and second.inputs and changed_names(first.inputs, second.inputs):
+        return False
+    return first.services == second.services and set(one.files) == set(other.files)

@@ -27,6 +27,7 @@ class ShownDeployment(Model, frozen=True, kw_only=True):
     created_at: dt.datetime
     finished_at: dt.datetime | None
     by: str
+    author: str
     message: str
     error: str
     failed_task: str
@@ -60,6 +61,7 @@ def shown(view: View, deployment: Deployment, now: dt.datetime) -> ShownDeployme
         created_at=deployment.created_at,
         finished_at=deployment.finished_at,
         by=deployment.by,
+        author=contents.of(deployment).author,
         message=deployment.message,
         error=deployment.error,
         failed_task=deployment.failed_task,

@@ -23,6 +23,7 @@ from common.model.deployment import Deployment
 from common.model.extension_labels import UPGRADE
 from common.model.node import Node, Role
 from common.model.service import Service
+from common.model.stack import Stack
 from common.model.task import Task
 from common.model.volume import VolumeHome, VolumeRecord
 from common.model.volume_outcome import VolumeOutcome
@@ -70,6 +71,7 @@ NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
     BackupPlan: (NewField("id", "0.4.0", "backups in a repository"),),
     BackupStatus: (NewField("id", "0.4.0", "backups in a repository"),),
     Deployment: (NewField("id", "0.4.0", "deployments of stacks"),),
+    Stack: (NewField("inputs", "0.5.0", "variables of stacks"),),
     VolumeOutcome: (NewField("id", "0.4.0", "results of moves and restores"),),
     Service: (
         NewField("run_skipped", "0.4.0", "rollbacks of stacks"),

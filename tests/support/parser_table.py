@@ -218,7 +218,7 @@ PARSERS = {
     ),
     "compose": Parser(_compose, [COMPOSE.encode()], steps_per_byte=600, memory=40 << 20),
     "env_file": Parser(
-        lambda text: project.read_env(text, "f", {}, Problems()),
+        lambda text: project.evaluate_env(env_files.lines(text, "f: "), {}, Problems()),
         ["export A=a # b\nB=\"x\\n${A:-c}$A\"\nC='y'\nD\n"], steps_per_byte=200, memory=20 << 20,
     ),
     "raw_env_file": Parser(lambda text: env_files.parse_raw(text, {}), ["A=b\n# c\n D\n"], ()),

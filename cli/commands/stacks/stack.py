@@ -6,7 +6,7 @@ import json
 import os
 import sys
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, TypeVar
 
@@ -19,9 +19,11 @@ from cli.commands.stacks.stack_deployments import (
     NOT_STORED,
     Waiting,
     follow,
+    git_author,
     git_message,
     history,
     rollback,
+    takes_inputs,
     waiting_options,
 )
 from cli.commands.stacks.stack_paths import path_option, show_paths
@@ -48,16 +50,20 @@ if TYPE_CHECKING:
     from cli.daemon.answers import History, Part, Service
     from cli.project_paths.resolve import Outcome
     from common.compose.builds import Build
-    from common.compose.project import Project
+    from common.compose.decode_text import ReadFile
+    from common.compose.project import Project, Request
+    from common.compose.translations import Deployed
 
 P = ParamSpec("P")
 T = TypeVar("T")
+_NO_NAME = "name the STACK, or write name: into the compose file"
 _NOTES_MAX = 200  # as many as a deployment stores
 _COMMANDS = {
     "cp": "stacks.stack_cp",
     "exec": "stacks.stack_exec:exec_in_stack",
     "port-forward": "stacks.stack_port_forward:port_forward",
     "restart": "stacks.stack_exec",
+    "env": "stacks.stack_env",
     "run": "stacks.stack_run:run_in_stack",
 }
 
@@ -87,7 +93,7 @@ _file_options = combined(
         "env_files",
         multiple=True,
         metavar="FILE",
-        type=click.Path(exists=True, dir_okay=False, path_type=Path),
+        type=click.Path(dir_okay=False, path_type=Path),
         help=(
             "Read the variables of the compose files from FILE (default: .env beside the "
             "first one)."
@@ -123,6 +129,11 @@ _socket_option = click.option(
         "mount Docker's. That makes them root. Later deployments keep it."
     ),
 )
+_overwrite_option = click.option(
+    "--overwrite-env",
+    is_flag=True,
+    help="Let the env files here replace the stored ones, with what `stack env` has changed.",
+)
 _verbose_option = click.option(
     "--verbose", is_flag=True, help="Also print the notes that need no action."
 )
@@ -130,12 +141,14 @@ _verbose_option = click.option(
 
 @stack.command()
 @_file_options
+@_overwrite_option
 @_build_option
 @_socket_option
 @path_option
 @click.option(
     "--rebuild", is_flag=True, help="Build even if no source has changed, as for a new base image."
 )
+@click.option("--no-cache", is_flag=True, help="Like --rebuild, and run every step again.")
 @click.option(
     "-m",
     "--message",
@@ -167,10 +180,12 @@ def deploy(
     files: tuple[str, ...],
     env_files: tuple[Path, ...],
     profiles: tuple[str, ...],
+    overwrite_env: bool,
     build_all: bool,
     docker_socket: str,
     path_flags: tuple[str, ...],
     rebuild: bool,
+    no_cache: bool,
     message: str | None,
     rollback_on_failure: bool,
     with_registry_auth: bool,
@@ -185,21 +200,23 @@ def deploy(
     such as migrations, run before the services that wait for them get their new code. Without
     --detach, the exit code is 0 only if the whole deployment runs.
     """
+    from msgspec.structs import replace
+
+    from cli.commands.stacks import stack_variables
     from cli.daemon import deployed_stack
 
     waiting = Waiting(**how)
-    spec, builds, project, directory = _read(
-        files, env_files, profiles, name, build_all=build_all, defer_unsupported=True
-    )
-    with _file_errors_first(project):
-        # Before the builds, so that this deployment cannot overtake one that is made meanwhile.
-        earlier = _stored_deployments(client, spec["Name"])
-        deployed = deployed_stack.read_deployed(client, spec["Name"])
+    wish = _request(files, env_files, name, overwrite_env=overwrite_env)
+    read, earlier, deployed = _read_with_stored(client, wish, profiles, build_all=build_all)
+    spec, builds, project, directory = read
+    if no_cache:
+        builds = {service: replace(one, no_cache=True) for service, one in builds.items()}
     if earlier is None and (rollback_on_failure or message is not None):
         raise CliError(f"--message and --rollback-on-failure: {NOT_STORED}")
     deployed_stack.complete(spec, project, deployed, docker_socket)
     digests = _show_notes(project, earlier, verbose=waiting.verbose)
     paths = _resolve_paths(client, project, spec, path_flags)
+    stack_variables.report(project, spec, deployed, quiet=waiting.is_quiet, may_ask=True)
     show_paths(paths, every=waiting.verbose, quiet=waiting.is_quiet)
     pulled = [each for each in spec["Services"] if each["Name"] not in builds]
     pin_all(client, pulled, spec["Name"], resolve_image)
@@ -230,6 +247,8 @@ def deploy(
         "RollbackOnFailure": rollback_on_failure,
         "Notes": digests,
     }
+    if takes_inputs(earlier):
+        request["Author"] = git_author(directory)
     started = start(client, f"/shoal/stacks/{spec['Name']}/deployments", request)
     follow(client, spec["Name"], started, waiting)
 
@@ -300,6 +319,7 @@ stack.add_command(rollback)
 
 @stack.command()
 @_file_options
+@_overwrite_option
 @_build_option
 @_socket_option
 @path_option
@@ -313,6 +333,7 @@ def plan(
     files: tuple[str, ...],
     env_files: tuple[Path, ...],
     profiles: tuple[str, ...],
+    overwrite_env: bool,
     build_all: bool,
     docker_socket: str,
     path_flags: tuple[str, ...],
@@ -324,19 +345,19 @@ def plan(
     """Show what `stack deploy` would change.
 
     Lists what would be created, changed and removed, and on which nodes the tasks would run.
-    Builds nothing: an image that would be built has the tag to-be-built. The exit code is 1
-    if the deployment is known to fail.
+    Builds nothing, but names the services that would be built. The exit code is 1 if the
+    deployment is known to fail.
     """
+    from cli.commands.stacks import stack_variables
     from cli.daemon import deployed_stack
 
-    spec, builds, project, _ = _read(
-        files, env_files, profiles, name, build_all=build_all, defer_unsupported=True
-    )
-    with _file_errors_first(project):
-        deployed = deployed_stack.read_deployed(client, spec["Name"])
+    wish = _request(files, env_files, name, overwrite_env=overwrite_env)
+    read, earlier, deployed = _read_with_stored(client, wish, profiles, build_all=build_all)
+    spec, builds, project, _ = read
     deployed_stack.complete(spec, project, deployed, docker_socket)
     _show_notes(project, verbose=verbose)
     paths = _resolve_paths(client, project, spec, path_flags)
+    stack_variables.report(project, spec, deployed, quiet=False, may_ask=False)
     show_paths(paths, every=True, quiet=as_json)
     if builds:
         from cli.commands.stacks import stack_builds
@@ -345,17 +366,17 @@ def plan(
     pulled = [each for each in spec["Services"] if each["Name"] not in builds]
     pin_all(client, pulled, spec["Name"], resolve_image)
     try:
-        found = _planned(client, spec)
+        found = _planned(client, spec, earlier)
     except ApiError as error:
         # A role may have to prove that it can pull an image. A dry run stores no login.
         if error.status != 403 or "--with-registry-auth" not in str(error):
             raise
-        found = _planned(client, spec | {"Credentials": _logins(pulled)})
+        found = _planned(client, spec | {"Credentials": _logins(pulled)}, earlier)
     if as_json:
         click.echo(json.dumps(found | {"Paths": [one.to_json() for one in paths]}))
     else:
         fmt.show_warnings(found)
-        show_parts(found["Parts"], "Nothing differs")
+        show_parts(found["Parts"], "Nothing differs", verbose=verbose)
         show_plan(found["Plan"], "table")
     preflight.raise_problems(found)
 
@@ -378,7 +399,7 @@ def show_config(
     With STACK and without --file, print the files of the stack's last deployment.
     """
     if name is None or files:
-        read = _read(files, env_files, profiles, name, "stack", renamed=True)
+        read = _read(_request(files, env_files, name), _read_file, profiles, "stack", renamed=True)
         root, project = read.project.root, read.project
         if root != project.directory and project.with_relative_mounts().tree != project.tree:
             project.problems.note(
@@ -494,16 +515,6 @@ def _of_files(read: Callable[P, T]) -> Callable[P, T]:
     return wrapped
 
 
-@contextlib.contextmanager
-def _file_errors_first(project: "Project") -> Iterator[None]:
-    """If the cluster cannot be asked, still report what is wrong with the files."""
-    try:
-        yield
-    except CliError:
-        _of_files(project.problems.check)()
-        raise
-
-
 class _Read(NamedTuple):
     spec: dict[str, Any]
     builds: dict[str, "Build"]
@@ -511,12 +522,61 @@ class _Read(NamedTuple):
     directory: Path  # that of the first compose file
 
 
-@_of_files
-def _read(
+def _request(
     files: tuple[str, ...],
     env_files: tuple[Path, ...],
-    profiles: tuple[str, ...],
     name: str | None,
+    *,
+    overwrite_env: bool = False,
+) -> "Request":
+    from common.compose.project import Request  # imported here, as only these commands need YAML
+
+    if name == "":  # probably an unset variable, which must not choose the stack in the file
+        raise click.UsageError("STACK is empty; give a name, or leave it out")
+    paths = tuple(map(Path, files))
+    return Request(_working_directory(), paths, env_files, name or "", overwrite_env=overwrite_env)
+
+
+@_of_files
+def _read_with_stored(
+    client: Client, request: "Request", profiles: tuple[str, ...], *, build_all: bool
+) -> tuple[_Read, "History | None", "Deployed"]:
+    """Read the deployed stack, and then the compose files with its variables. Raises CliError."""
+    from msgspec.structs import replace
+
+    from cli.daemon.deployed_stack import read_deployed
+    from common.compose.inputs import inputs_of
+    from common.compose.project import name_of
+    from common.model.base import to_builtins
+
+    read_file = functools.cache(_read_file)  # standard input can be read only once
+    present = replace(request, env_files=tuple(filter(Path.exists, request.env_files)))
+    if request.env_files and not present.env_files:  # .env could name another stack
+        present = replace(present, env_files=(Path(os.devnull),))
+    try:
+        if not (name := name_of(present, os.environ, read_file)):
+            raise click.UsageError(_NO_NAME)
+        # Before the builds, so that this deployment cannot overtake one that is made meanwhile.
+        earlier, deployed = _stored_deployments(client, name), read_deployed(client, name)
+    except CliError as error:
+        try:
+            _read(request, read_file, profiles, build_all=build_all)
+        except CliError as in_files:  # both, as the cluster may have what the files lack
+            error.args = (f"{in_files}\nError: {error}",)
+        raise
+    request = replace(request, name=name, stored=deployed.inputs)
+    read = _read(request, read_file, profiles, build_all=build_all, defer_unsupported=True)
+    if takes_inputs(earlier):
+        inputs = inputs_of(read.project, profiles or read.project.profiles, read.builds)
+        read.spec["Inputs"] = to_builtins(inputs)
+    return read, earlier, deployed
+
+
+@_of_files
+def _read(
+    request: "Request",
+    read_file: "ReadFile",
+    profiles: tuple[str, ...],
     otherwise: str = "",
     *,
     build_all: bool = False,
@@ -528,20 +588,14 @@ def _read(
     `otherwise` is the stack's name if neither the user nor a file gives one. Raises CliError for
     errors in the files, and UsageError if the stack has no name. For `renamed`, see `stack.text`.
     """
-    # Imported here, because only these commands need YAML.
     from common.compose import project, stack
 
-    if name == "":  # probably an unset variable, which must not choose the stack in the file
-        raise click.UsageError("STACK is empty; give a name, or leave it out")
-    request = project.Request(
-        directory=_working_directory(),
-        files=tuple(map(Path, files)),
-        env_files=env_files,
-        name=name or "",
-    )
-    found = project.load(request, dict(os.environ), _read_file)
+    for path in request.env_files:
+        if not path.exists() and not (request.stored and path.name in request.stored.project_files):
+            raise click.BadParameter(f"File '{path}' does not exist.", param_hint="'--env-file'")
+    found = project.load(request, dict(os.environ), read_file)
     if not (chosen := found.name or otherwise):
-        raise click.UsageError("name the STACK, or write name: into the compose file")
+        raise click.UsageError(_NO_NAME)
     wanted = profiles or found.profiles
     try:
         spec, builds = stack.with_builds(
@@ -551,7 +605,7 @@ def _read(
         if found.override_note:  # that file may have what is missing
             click.echo(f"Note: {found.override_note}", err=True)
         raise
-    directory = Path(files[0]).parent if files else found.directory
+    directory = request.files[0].parent if request.files else found.directory
     source = stack.text(found.with_relative_mounts(), wanted, renamed=renamed)
     return _Read(spec | {"Source": source}, builds, found, directory)
 
@@ -596,9 +650,9 @@ def _working_directory() -> Path:
     return Path.cwd()
 
 
-def _planned(client: Client, spec: dict[str, Any]) -> Any:
+def _planned(client: Client, spec: dict[str, Any], earlier: "History | None") -> Any:
     path = f"/shoal/stacks/{spec['Name']}"
-    if _stored_deployments(client, spec["Name"]) is None:
+    if earlier is None:
         return client.post(path, spec, dryRun=True)
     return client.post(f"{path}/deployments", {"Stack": spec}, dryRun=True)
 

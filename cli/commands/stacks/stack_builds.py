@@ -70,7 +70,10 @@ def build_all(
     last_built = 0
     for index, group in enumerate(groups):
         with _changing_nothing(group):
-            sources, shared = group.sources, {} if again else _reused(client, group)
+            sources, shared = (
+                group.sources,
+                {} if again or group.build.no_cache else _reused(client, group),
+            )
             text = "sources are unchanged"
             if not shared:
                 began, last_built = time.monotonic(), index
@@ -96,7 +99,7 @@ def plan_all(stack: Spec, builds: Mapping[str, Build], deployed: Mapping[str, Sp
     for group in _groups(stack, builds, deployed):
         for spec in group.specs:
             name = spec["Name"]
-            if same := group.unchanged(name):
+            if not group.build.no_cache and (same := group.unchanged(name)):
                 keep_image(spec, same[0])
             elif before := group.deployed[name]:
                 # A build sets the label and the platforms again, so the plan must not drop them.
@@ -197,6 +200,7 @@ def _build(client: Client, group: _Group, log: BuildLog) -> tuple[list[str], str
                 "target": build.target or None,
                 "platform": platform,
                 "cachefrom": json.dumps([deployed]) if deployed else None,
+                "nocache": build.no_cache or None,
                 "background": True,
                 "session": session,
             }

@@ -77,22 +77,33 @@ waiting_options = combined(
 
 def git_message(directory: Path) -> str:
     """Return the commit and subject of the git repository around `directory`, or ""."""
+    last = _git(directory, "log", "-1", "--no-show-signature", "--format=%h %s")
+    if not last or (status := _git(directory, "status", "--porcelain", ".")) is None:
+        return ""
+    commit, _, subject = last.partition(" ")
+    return f"{commit}{' (modified)' if status else ''} {subject}"
+
+
+def git_author(directory: Path) -> str:
+    """Return the user's name in git, or ""."""
+    return _git(directory, "config", "user.name") or ""
+
+
+def _git(directory: Path, *words: str) -> str | None:
     import subprocess  # imported here, because the import is slow
 
-    def git(*words: str) -> str:
-        command = ["git", "--no-optional-locks", "-C", os.fspath(directory), *words]
+    command = ["git", "--no-optional-locks", "-C", os.fspath(directory), *words]
+    with contextlib.suppress(OSError, subprocess.SubprocessError):
         done = subprocess.run(
             command, stdin=subprocess.DEVNULL, capture_output=True, timeout=_GIT_S, check=True
         )
         return done.stdout.decode(errors="replace").strip()
+    return None
 
-    with contextlib.suppress(OSError, subprocess.SubprocessError):
-        commit, _, subject = git("log", "-1", "--no-show-signature", "--format=%h %s").partition(
-            " "
-        )
-        mark = " (modified)" if git("status", "--porcelain", ".") else ""
-        return f"{commit}{mark} {subject}"
-    return ""
+
+def takes_inputs(history: History | None) -> bool:
+    """Whether all managers know variables and authors, which came with the files of projects."""
+    return history is not None and history.get("TakesProjectFiles", False)
 
 
 def follow(client: Client, stack: str, started: Started, how: Waiting) -> None:
@@ -100,7 +111,9 @@ def follow(client: Client, stack: str, started: Started, how: Waiting) -> None:
     deployment, parts = started["Deployment"], started["Parts"]
     fmt.show_warnings(started)
     if not how.is_quiet:
-        show_parts(parts, "Nothing differs", verbose=how.verbose)
+        is_new = deployment["State"] == "running"
+        same = "No spec differs; completing what does not run yet" if is_new else "Nothing differs"
+        show_parts(parts, same, verbose=how.verbose)
     error: CliError | None = None
     try:
         if not how.detach:
@@ -203,7 +216,7 @@ def history(client: Client, style: str, name: str, number: int | None) -> None:
         (
             one["Number"],
             f"{fmt.ago(one['CreatedAt'])} ago",
-            one["By"],
+            _by(one),
             one["State"],
             _changed(name, one),
             _message(one),
@@ -227,9 +240,17 @@ def _history(client: Client, stack: str) -> History:
 
 
 def _changed(stack: str, deployment: Deployment) -> str:
-    names = (part["Name"].removeprefix(f"{stack}_") for part in deployment["Parts"])
-    kinds = (part["Kind"] for part in deployment["Parts"])
-    return ", ".join(name for name, kind in zip(names, kinds, strict=True) if kind != "network")
+    def name(part: Part) -> str:
+        kind, own = part["Kind"], part["Name"].removeprefix(f"{stack}_")
+        return part.get("Title") or {"service": own, "variables": kind}.get(kind, f"{kind} {own}")
+
+    parts = sorted(deployment["Parts"], key=lambda part: part["Kind"] != "service")
+    return ", ".join(dict.fromkeys(name(part) for part in parts if part["Kind"] != "network"))
+
+
+def _by(deployment: Deployment) -> str:
+    login, author = deployment["By"], deployment.get("Author")
+    return f"{login} ({author})" if author and author != login else login
 
 
 def _message(deployment: Deployment) -> str:
@@ -238,7 +259,7 @@ def _message(deployment: Deployment) -> str:
 
 
 def _show_one(deployment: Deployment) -> None:
-    by = f" by {deployment['By']}" if deployment["By"] else ""
+    by = f" by {_by(deployment)}" if deployment["By"] else ""
     lines = [
         f"Deployment {deployment['Number']}, {fmt.ago(deployment['CreatedAt'])} ago{by}",
         _message(deployment),
@@ -275,7 +296,9 @@ def rollback(
     """
     waiting, path = Waiting(**how), f"/shoal/stacks/{name}/rollback"
     request = {"To": to or 0, "Message": message}
-    request["After"] = output.last_number(_history(client, name))
+    request["After"] = output.last_number(earlier := _history(client, name))
+    if takes_inputs(earlier):
+        request["Author"] = git_author(Path())
     if not dry_run:
         follow(client, name, output.start(client, path, request), waiting)
     elif waiting.as_json:

@@ -179,15 +179,18 @@ def who_runs_what(deployment: Deployment) -> list[str]:
 def show_parts(parts: Iterable[Part], otherwise: str = "", *, verbose: bool = True) -> None:
     """Print a line for each object that is created, changed or removed, or else `otherwise`.
 
-    Without `verbose`, digests are left out.
+    With `verbose`, the fields are those of the API, with their values and digests.
     """
-    shown = [part for part in parts if part["Action"] != "keep"]
-    for part in shown:
-        texts = part.get("Changed") or []
-        if not verbose:
-            texts = [_short(text) for text in texts if not text.startswith(SOURCES)]
+    shown: dict[str, None] = {}  # the files of one path can take several secrets
+    for part in (part for part in parts if part["Action"] != "keep"):
+        texts, what = part.get("Changed") or [], f"{part['Kind']} {part['Name']}"
+        if title := part.get("Title"):
+            texts, what = [], f"files {title}"
+        elif not verbose:  # leaders before 0.5.0 send no keys
+            texts = part.get("Keys") or [_short(t) for t in texts if not t.startswith(SOURCES)]
         changed = f" ({'; '.join(texts)})" if texts else ""
-        line = f"{_SIGNS[part['Action']]} {part['Action']} {part['Kind']} {part['Name']}{changed}"
+        shown[f"{_SIGNS[part['Action']]} {part['Action']} {what}{changed}"] = None
+    for line in shown:
         say(line)
     if not shown and otherwise:
         click.echo(otherwise)

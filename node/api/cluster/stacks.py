@@ -47,9 +47,9 @@ class StackRoutes:
         return json_response(leading_manager(self._daemon).api.stacks.list(params.filters(request)))
 
     async def inspect(self, request: web.Request) -> web.StreamResponse:
-        return json_response(
-            leading_manager(self._daemon).api.stacks.get(request.match_info["name"])
-        )
+        stacks = leading_manager(self._daemon).api.stacks
+        get = stacks.get_with_inputs if params.flag(request, "inputs") else stacks.get
+        return json_response(get(request.match_info["name"]))
 
     async def deploy(self, request: web.Request) -> web.StreamResponse:
         """Create or update a stack, so that it matches the request's body.

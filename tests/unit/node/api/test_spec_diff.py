@@ -13,7 +13,7 @@ from common.compose.spec_diff import described
         ({"Init": False}, {"Init": True}, ["Init: False → True"]),
         ({"Env": ["A=1", "B=2"]}, {"Env": ["A=1", "B=3", "C="]}, ["Env: B, C"]),
         ({"Env": ["KEY=sesame"]}, {}, ["Env: KEY"]),
-        ({"Labels": {"Env": "prod"}}, {"Labels": {"Env": "test"}}, ["Env: prod → test"]),
+        ({"Labels": {"Env": "prod"}}, {"Labels": {"Env": "test"}}, ["Env"]),
         ({"Data": "b25l"}, {"Data": "dHdv"}, ["Data"]),
         ({"Args": ["a"]}, {"Args": ["b"]}, ["Args"]),
         ({"Args": ("a",)}, {"Args": ()}, ["Args"]),

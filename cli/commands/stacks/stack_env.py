@@ -1,0 +1,273 @@
+"""Implements `shoal stack env`, which reads and changes the variables that a stack has stored."""
+
+import re
+import sys
+from collections.abc import Collection, Mapping
+from pathlib import Path
+from typing import Any
+
+import click
+from msgspec.structs import replace
+
+from cli.commands.stacks import preflight
+from cli.commands.stacks.stack_deployments import Waiting, follow, git_author, waiting_options
+from cli.console.stack_files import load, spec_of
+from cli.daemon.client import Client
+from cli.daemon.deployed_stack import read_deployed
+from cli.daemon.errors import CliError
+from cli.flags.option_groups import combined
+from cli.flags.resolve_image import keep_image, pin_all, resolve_option
+from cli.output import format as fmt
+from cli.output.command import Output, pass_client
+from cli.output.progress.deployment import history_of, last_number, start
+from common.compose.builds import unbuilt
+from common.compose.containers import Spec
+from common.compose.env_store import values_of
+from common.compose.inputs import service_files, used_names
+from common.compose.translations import Deployed, container_of
+from common.compose.variables import names_in
+from common.errors import Invalid
+from common.model.extension_labels import SOURCES
+from common.model.stack_inputs import PROJECT, EnvFile, StackInputs, Variable
+
+VALUE_BYTES_MAX = 120 << 10  # Linux starts no process with a variable of 128 KiB
+_NAME = re.compile(r"[\w.\-\[\]]{1,256}")
+
+Changes = Mapping[str, str | None]  # None removes the variable
+
+_stack_argument = click.argument("stack", metavar="STACK")
+_file_option = click.option(
+    "--file", metavar="FILE", help="Only in this env_file of the services, as `env ls` names it."
+)
+_deploy_options = combined(
+    _file_option,
+    click.option("-m", "--message", metavar="TEXT", help="Say why, for the history."),
+    click.option(
+        "--rollback-on-failure",
+        is_flag=True,
+        help="If the deployment fails, go back to the last good one. The exit code is still 1.",
+    ),
+    resolve_option,
+    waiting_options,
+)
+
+
+@click.group()
+def env() -> None:
+    """Show and change the variables of a stack. Needs no checkout."""
+
+
+@env.command("ls")
+@click.option("-q", "--quiet", is_flag=True, help="Print only the names.")
+@click.option(
+    "--format",
+    "style",
+    type=Output("table"),
+    default="table",
+    metavar="table|json|TEMPLATE",
+    help="Print a table, one JSON object for each variable, or a Go template (default: table).",
+)
+@_stack_argument
+@pass_client
+def list_variables(client: Client, quiet: bool, style: str, stack: str) -> None:
+    """List the variables of a stack, without their values."""
+    inputs, found = _read(client, stack)[1], dict[str, dict[str, Any]]()
+    for file in inputs.files:
+        for one in (one for one in file.variables if one.text is not None):
+            item = found.setdefault(one.name, {"Name": one.name, "SetBy": "deploy", "Files": []})
+            own = () if one.is_pinned else inputs.project_files
+            item["Files"] = sorted({*item["Files"], *([file.path] if file.path else own)})
+            item["SetBy"] = "env set" if one.is_pinned else item["SetBy"]
+    items = [found[name] for name in sorted(found)]
+    rows = [(one["Name"], one["SetBy"], ", ".join(one["Files"])) for one in items]
+    fmt.show(("NAME", "SET BY", "FILES"), rows, items, quiet=quiet, output=style)
+
+
+@env.command("get")
+@_file_option
+@_stack_argument
+@click.argument("name", metavar="NAME")
+@pass_client
+def get_variable(client: Client, file: str | None, stack: str, name: str) -> None:
+    """Print the value of a variable."""
+    inputs = _read(client, stack)[1]
+    try:
+        found = {key: one[name] for key, one in values_of(inputs).items() if name in one}
+    except Invalid as error:
+        raise CliError(str(error)) from error
+    if file is not None:
+        key = PROJECT if file not in found and file in inputs.project_files else file
+        found = {key: found[key]} if key in found else {}
+    if not found:
+        raise _unknown(stack, name, file)
+    if len({*found.values()}) > 1 and PROJECT not in found:
+        raise CliError(f"{name} differs between {' and '.join(found)}; choose one with --file")
+    click.echo(next(iter(found.values())))
+
+
+@env.command("set")
+@_deploy_options
+@_stack_argument
+@click.argument("words", metavar="NAME[=VALUE]...", nargs=-1, required=True)
+@pass_client
+def set_variables(client: Client, /, stack: str, words: tuple[str, ...], **how: Any) -> None:
+    """Set variables, and deploy the stack with them.
+
+    A single NAME takes its value from standard input, without the last line break. The values stay
+    in later deployments, whatever their env files say. Nothing is built.
+    """
+    changes = {}
+    for place, word in enumerate(words, 1):
+        name, has_value, value = word.partition("=")
+        if not _NAME.fullmatch(name) or not (has_value or len(words) == 1):
+            # The word may be a password.
+            raise click.UsageError(f"variable {place} is not NAME=VALUE, such as LOG_LEVEL=info")
+        data = value.encode(errors="surrogateescape") if has_value else _read_value(name)
+        changes[name] = data.decode(errors="replace")
+        if len(data) > VALUE_BYTES_MAX or b"\0" in data or changes[name].encode() != data:
+            most = f"at most {VALUE_BYTES_MAX >> 10} KiB"
+            raise CliError(f"{name} has to be UTF-8 text of {most}; put other data into a secret")
+    _deploy(client, stack, changes, **how)
+
+
+@env.command("unset")
+@_deploy_options
+@_stack_argument
+@click.argument("names", metavar="NAME...", nargs=-1, required=True)
+@pass_client
+def unset_variables(client: Client, /, stack: str, names: tuple[str, ...], **how: Any) -> None:
+    """Remove variables, and deploy the stack without them.
+
+    The env files of later deployments do not bring them back.
+    """
+    _deploy(client, stack, dict.fromkeys(names), **how)
+
+
+def _read_value(name: str) -> bytes:
+    if sys.stdin.isatty():
+        return str(click.prompt(name, hide_input=True, err=True)).encode(errors="surrogateescape")
+    data = re.sub(rb"\r?\n\Z", b"", sys.stdin.buffer.read(VALUE_BYTES_MAX + 3))
+    if not data:  # probably, the command before the pipe has failed
+        raise CliError(f"standard input is empty; for an empty value, write {name}=")
+    return data
+
+
+def _read(client: Client, stack: str) -> tuple[Deployed, StackInputs]:
+    deployed = read_deployed(client, stack)
+    if deployed.inputs is None:
+        client.get(f"/shoal/stacks/{stack}")
+        raise _needs_checkout(stack, "has not stored its variables yet")
+    return deployed, deployed.inputs
+
+
+def _needs_checkout(stack: str, why: str) -> CliError:
+    return CliError(
+        f"stack {stack} {why}; with release 0.5.0 or later here and on all managers, run this in "
+        f"its checkout: shoal stack deploy {stack}"
+    )
+
+
+def _unknown(stack: str, name: str, file: str | None) -> CliError:
+    what = name.partition("=")[0] + (f" in {file}" if file else "")
+    return CliError(f"stack {stack} has no variable {what}; see: shoal stack env ls {stack}")
+
+
+def _deploy(
+    client: Client,
+    stack: str,
+    changes: Changes,
+    *,
+    file: str | None,
+    message: str | None,
+    rollback_on_failure: bool,
+    resolve_image: str,
+    **how: Any,
+) -> None:
+    waiting, history = Waiting(**how), history_of(client, stack)
+    deployed, old = _read(client, stack)
+    if history is None or old.template is None:
+        raise _needs_checkout(stack, "was last deployed by an older or another client")
+    try:
+        spec, warnings = _changed_stack(client, stack, deployed, old, changes, file, resolve_image)
+    except Invalid as error:
+        raise CliError(str(error)) from error
+    if deployed.pending:
+        warnings.append(f"deployment {last_number(history)} has not succeeded; this repeats it")
+    fmt.show_warnings({"Warnings": warnings})
+    preflight.check(client, spec, prune=False, may_wait=waiting.detach)
+    verb = "unset" if None in changes.values() else "set"
+    request = {
+        "Stack": spec,
+        "Prune": False,
+        "Message": f"{verb} {', '.join(changes)}" if message is None else message,
+        "Author": git_author(Path()),
+        "After": last_number(history),
+        "RollbackOnFailure": rollback_on_failure,
+        "Notes": [note for last in history["Deployments"][:1] for note in last["Notes"]],
+    }
+    follow(client, stack, start(client, f"/shoal/stacks/{stack}/deployments", request), waiting)
+
+
+def _changed_stack(
+    client: Client,
+    stack: str,
+    deployed: Deployed,
+    old: StackInputs,
+    changes: Changes,
+    file: str | None,
+    resolve_image: str,
+) -> tuple[Spec, list[str]]:
+    """Return the last deployment with `changes`, and warnings. Raises CliError and Invalid."""
+    template, new, warnings = old.template or deployed.source, old, []
+    before = load(stack, template, old)
+    files, used = service_files(before), used_names(before) | old.fixed.keys()
+    used |= {n for one in old.files for line in one.variables for n in names_in(line.text or "")}
+    if file is not None and file not in files:
+        raise CliError(f"--file {file}: the services' env files are: {', '.join(files) or 'none'}")
+    for name, value in changes.items():
+        paths = {one.path for one in old.files if any(v.name == name for v in one.variables)}
+        if value is None and not (file in paths if file else paths or name in old.shell):
+            raise _unknown(stack, name, file)
+        if file is None and value is not None and not paths & files:
+            paths |= files & {*old.project_files}
+            if not paths & files and name not in used:
+                if len(files) > 1:
+                    raise CliError(f"{name} is new; add --file {' or --file '.join(sorted(files))}")
+                paths |= files
+                if not files:
+                    warnings.append(f"no service uses {name} yet; add it under environment:")
+        new = _pin(new, name, value, {file} if file else paths | {PROJECT})
+    after = load(stack, template, new)
+    warnings += [
+        f"{name} is part of {key}, which changes only with the next `shoal stack deploy`"
+        for name, key in old.fixed.items()
+        if before.environment.get(name) != after.environment.get(name)
+    ]
+    specs = {**deployed.services, **deployed.pending}
+    built = {name for name, one in specs.items() if SOURCES in one["Labels"]}
+    present: dict[str, list[str]] = {name: [] for name in specs}
+    spec, _ = spec_of(
+        stack, template, template, present, built, running=deployed, client=client, inputs=new
+    )
+    renamed = []
+    for one in spec["Services"]:
+        name, image = one["Name"], container_of(one)["Image"]
+        written = before.tree["services"][name.removeprefix(f"{stack}_")].get("image")
+        if name in specs and image in (written, unbuilt(name)):
+            keep_image(one, specs[name])
+        else:
+            renamed.append(one)
+    pin_all(client, renamed, stack, resolve_image)
+    return spec, warnings
+
+
+def _pin(inputs: StackInputs, name: str, value: str | None, paths: Collection[str]) -> StackInputs:
+    pin = Variable(name=name, text=value and value.replace("$", "$$"), is_pinned=True)
+    files = {file.path: file.variables for file in inputs.files}
+    for path in paths:  # first, because other lines may refer to it
+        files[path] = (pin, *(one for one in files.get(path, ()) if one.name != name))
+    return replace(
+        inputs,
+        files=tuple(EnvFile(path=path, variables=files[path]) for path in sorted(files)),
+        shell={n: v for n, v in inputs.shell.items() if n != name or PROJECT not in paths},
+    )

@@ -1,0 +1,55 @@
+"""What `stack deploy` and `stack plan` say about the variables that a stack has stored."""
+
+import sys
+from collections.abc import Iterable
+
+import click
+
+from cli.daemon.errors import CliError
+from cli.output import format as fmt
+from common.compose.containers import Spec
+from common.compose.inputs import emptied_names, used_names
+from common.compose.project import Project
+from common.compose.translations import Deployed
+from common.model.stack_inputs import PROJECT
+
+_NAMES_SHOWN = 10
+
+
+def report(project: Project, spec: Spec, deployed: Deployed, *, quiet: bool, may_ask: bool) -> None:
+    """Say which values are not this checkout's. Raises CliError if the user wants to stop."""
+    store, name, used = project.env_store, spec["Name"], used_names(project) - project.shell.keys()
+    stored = {
+        line.name
+        for key, lines in store.chosen.items()
+        for line in lines
+        if not line.place and line.text is not None and (key != PROJECT or line.name in used)
+    }
+    if (stored := stored - store.overruled.keys()) and not quiet:
+        _say(f"Note: using the stored values of {_listed(stored)}; see: shoal stack env ls {name}")
+    if store.overruled:
+        _say(
+            f"Warning: the env files here are ignored for {_listed(store.overruled)}, which "
+            "`shoal stack env` has changed; to deploy the files' values, add --overwrite-env"
+        )
+    if emptied := emptied_names(project, spec, deployed):
+        _say(
+            f"Warning: the deployed values of {', '.join(emptied)} would be lost, because they are "
+            "empty or not set here; to keep them, put them into the env file"
+        )
+        if may_ask and _has_terminal() and not click.confirm("Deploy without them?", err=True):
+            raise CliError("the stack was not changed")
+
+
+def _has_terminal() -> bool:
+    return sys.stdin.isatty() and sys.stderr.isatty()
+
+
+def _listed(names: Iterable[str]) -> str:
+    every = sorted(names)
+    more = len(every) - _NAMES_SHOWN
+    return ", ".join(every[:_NAMES_SHOWN]) + (f" and {more} more" if more > 0 else "")
+
+
+def _say(text: str) -> None:
+    click.echo(fmt.printable(text), err=True)

@@ -1,0 +1,174 @@
+"""Finds what a stack has to store about the variables of its project. Does no I/O."""
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from msgspec.structs import replace
+
+from common.compose import document, stack
+from common.compose.containers import Spec
+from common.compose.document import Filled, Unfilled
+from common.compose.env_files import Line
+from common.compose.problems import Keys, Problems, path
+from common.compose.project import Project
+from common.compose.section import Section
+from common.compose.translations import Deployed, container_of
+from common.compose.variables import names_in
+from common.model.stack_inputs import PROJECT, EnvFile, StackInputs, Variable
+
+_SETTINGS = ("COMPOSE_FILE", "COMPOSE_PATH_SEPARATOR", "COMPOSE_PROFILES")
+
+
+def inputs_of(project: Project, profiles: Iterable[str], built: Collection[str]) -> StackInputs:
+    """Call this after the stack was made. `built` has the full names of services with a build."""
+    store, before = project.env_store, project.env_store.inputs or StackInputs()
+    tree, names, fixed = _unfilled(project, built)
+    template = stack.text(replace(project, tree=tree), profiles) if names else ""
+    outside = {n: v for one in project.included.values() for n, v in one.items()}
+    outside = {n: v for n, v in outside.items() if n not in project.environment} | project.shell
+    needed = _with_references(project, names | _passed_names(project, "environment"))
+    shell = {name: outside[name] for name in sorted(needed) if name in outside}
+    if not project.is_on_disk:
+        return replace(before, template=template, shell=shell, fixed=before.fixed | fixed)
+    chosen, used = dict(store.chosen), used_names(project)
+    is_complete = store.project_files and PROJECT not in store.missing
+    if is_complete:
+        own = chosen[PROJECT]
+        chosen[PROJECT] = [one for one in own if one.place or one.is_pinned or one.name in used]
+    files = [_file(key, lines) for key, lines in chosen.items() if lines or key != PROJECT]
+    # Those of the profiles that are not deployed this time
+    unread = service_files(project) - chosen.keys()
+    files += [file for file in before.files if file.path in unread]
+    return StackInputs(
+        files=tuple(sorted(files, key=lambda file: file.path)),
+        project_files=tuple(store.project_files) if is_complete else before.project_files,
+        template=template,
+        directory=str(project.root),
+        shell=shell,
+        fixed=fixed,
+    )
+
+
+def used_names(project: Project) -> set[str]:
+    """Return the names that the compose files and the services' env files can read."""
+    top = Section(project.tree, (), Problems())
+    files = (one for kind in ("secrets", "configs") for one in top.sections(kind).values())
+    names = {name for _, text in project.origins for name in names_in(text)}
+    names |= {*_SETTINGS, *(one.text("environment") for one in files)}
+    names |= _passed_names(project, "environment") | _passed_names(project, "args")
+    return _with_references(project, names)
+
+
+def service_files(project: Project) -> set[str]:
+    """Return the files under `env_file`, as the stack names them."""
+    return {key for one in _services(project).values() for key in _files_of(project, one)}
+
+
+def emptied_names(project: Project, spec: Spec, deployed: Deployed) -> list[str]:
+    """Return the variables that have a value in the deployed stack, and would lose it unasked."""
+    store, found = project.env_store, set[str]()
+    # Without stored variables, a default is suspect, too.
+    is_bare = store.inputs is None and not store.project_files
+
+    def compare(text: str, keys: Keys) -> str:
+        if isinstance(text, Filled):
+            names = names_in(text.template) if is_bare or not text else {*text.unset}
+            values = project.included.get(keys[:2], project.environment)
+            lost = {name for name in names if not values.get(name)} - project.shell.keys()
+            if lost and _value_at(deployed.read_tree(), keys) not in (None, "", text):
+                found.update(lost)
+        return text
+
+    document.texts(project.with_relative_mounts().tree, compare)
+    sections = _services(project)
+    for service in spec["Services"]:
+        section = sections[service["Name"].removeprefix(f"{spec['Name']}_")]
+        old, new = _env(deployed.services.get(service["Name"], {})), _env(service)
+        written = section.assignments("environment")
+        lacks_file = store.inputs is None and not store.missing.isdisjoint(
+            _files_of(project, section)
+        )
+        found |= {
+            name
+            for name, value in old.items()
+            if value and not new.get(name) and written.get(name) is None
+            if name not in project.shell and (name in new or lacks_file)
+        }
+    return sorted(found)
+
+
+def _unfilled(project: Project, built: Collection[str]) -> tuple[Any, set[str], dict[str, str]]:
+    """Return the tree with references in place of values, their names, and `StackInputs.fixed`.
+
+    Values stay in builds and in the paths of files, which cannot change without a checkout.
+    """
+    names: set[str] = set()
+    left = dict(project.origins)
+    fixed = dict.fromkeys(_SETTINGS, "the choice of services")
+    fixed |= dict.fromkeys(sorted(_passed_names(project, "args")), "build.args")
+
+    def restore(text: str, keys: Keys) -> str:
+        if not isinstance(text, Filled) or not text.template:
+            return text
+        own = names_in(text.template)
+        values = project.included.get(keys[:2], project.environment)
+        is_build = keys[2:3] in (("build",), ("image",), ("platform",))
+        if (is_build and f"{project.name}_{keys[1]}" in built) or any(
+            values.get(name) != project.environment.get(name) for name in own
+        ):
+            fixed.update(dict.fromkeys(own, path(keys)))
+            return text
+        left.pop(text.origin, None)
+        names.update(own)
+        return Unfilled(text.template)
+
+    tree = document.texts(project.with_relative_mounts().tree, restore)
+    for keys, text in left:
+        if "environment" not in keys:  # there, a later file has replaced it
+            fixed |= dict.fromkeys(names_in(text), path(keys))
+    return tree, names, fixed
+
+
+def _with_references(project: Project, names: set[str]) -> set[str]:
+    """Add the names that these variables, and the services' env files, are made from."""
+    names, chosen = set(names), project.env_store.chosen
+    for line in (one for key, lines in chosen.items() if key != PROJECT for one in lines):
+        names |= {line.name} if line.text is None else names_in(line.text)
+    for line in reversed(chosen.get(PROJECT, [])):
+        if line.name in names:
+            names |= names_in(line.text or "")
+    return names
+
+
+def _passed_names(project: Project, key: str) -> set[str]:
+    """Return the names without a value under `environment`, or under `args` of builds."""
+    holders = (s.section("build") if key == "args" else s for s in _services(project).values())
+    return {name for one in holders for name, text in one.assignments(key).items() if text is None}
+
+
+def _services(project: Project) -> Mapping[str, Section]:
+    return Section(project.tree, (), Problems()).sections("services")
+
+
+def _files_of(project: Project, service: Section) -> Iterator[str]:
+    for item, _ in service.items("env_file"):
+        yield project.env_store.key(Path(str(item.get("path") if isinstance(item, dict) else item)))
+
+
+def _file(key: str, lines: Iterable[Line]) -> EnvFile:
+    found = (Variable(name=one.name, text=one.text, is_pinned=one.is_pinned) for one in lines)
+    return EnvFile(path=key, variables=tuple(found))
+
+
+def _env(service: Spec) -> dict[str, str]:
+    return dict(line.partition("=")[::2] for line in container_of(service).get("Env") or ())
+
+
+def _value_at(tree: Any, keys: Keys) -> str | None:
+    try:
+        for key in keys:
+            tree = tree[key]
+    except (LookupError, TypeError):
+        return None
+    return tree.replace("$$", "$") if isinstance(tree, str) else None
