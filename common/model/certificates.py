@@ -7,7 +7,8 @@ import datetime as dt
 
 from common.model.base import ZERO_TIME, Model, Object
 
-# For GET CHALLENGE_PATH + TOKEN on port 80, each proxy answers TOKEN.THUMBPRINT, for any host name.
+# For GET CHALLENGE_PATH + TOKEN on port 80, each proxy answers TOKEN.THUMBPRINT, unless the host's
+# certificate is the user's own.
 CHALLENGE_PATH = "/.well-known/acme-challenge/"
 TOKEN_PATTERN = "[A-Za-z0-9_-]{22,128}"
 # The cluster's probe is a challenge like any other, so proxies need no rule for it, and it takes

@@ -25,6 +25,8 @@ class RouteEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     # Nodes of release 0.3.0 ignore `options`. If they must not serve the route without them, its
     # servers travel in this field, which these nodes ignore too.
     guarded_servers: tuple[str, ...] = ()
+    check: str = ""  # the label shoal.route.check
+    has_own_certificate: bool = False  # by the label shoal.route.cert
 
 
 class RouteChange(msgspec.Struct, frozen=True, kw_only=True):

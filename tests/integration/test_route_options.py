@@ -4,6 +4,7 @@ import asyncio
 import base64
 import http.client
 import itertools
+import json
 import random
 import re
 import socket
@@ -306,11 +307,65 @@ class _LateBody(BaseHTTPRequestHandler):
     do_HEAD = do_GET
 
 
-def test_a_body_in_the_response_to_a_probe_reaches_no_other_request(proxy: LocalProxy) -> None:
+def test_a_body_in_the_response_to_head_reaches_no_other_request(proxy: LocalProxy) -> None:
     with echo_server(_LateBody) as port:
         proxy.put(routed("web", {"": f"a.test:{port}"}))
         with proxy.connect("a.test", secure=False) as connection:
-            probe = f"HEAD / HTTP/1.1\r\nHost: a.test\r\nUser-Agent: {routes.PROBE_AGENT}\r\n\r\n"
-            connection.sendall(probe.encode())
+            connection.sendall(b"HEAD / HTTP/1.1\r\nHost: a.test\r\n\r\n")
             assert connection.recv(1000).startswith(b"HTTP/1.1 200")
             assert ask(connection, "a.test")[:2] == (200, "body\n")
+
+
+@pytest.mark.parametrize(
+    ("site", "locked"),
+    [("a.b.test", "a.b.test"), ("*.b.test", "*.b.test"), ("*.b.test", "a.b.test")],
+)
+def test_no_spelling_of_a_path_avoids_its_password(
+    proxy: LocalProxy, port: int, site: str, locked: str
+) -> None:
+    admin = routed("admin", {"": f"{locked}/admin:{port}", "password": "login"})
+    proxy.put(routed("web", {"": f"{site}:{port},{locked}/admin/open:{port}"}))
+    proxy.put(password("one", "a:b"), admin)
+    starts = "", "/", "./", "x/../", "x/%2e%2E/", "x/..;/", "%2f", "\\", ";a/", "admin/open/../../"
+    names = "admin", "ADMIN", "%61dmin", "%2561dmin"
+    ends = "", "/x", ";x", "%2Fx", "%5cx", "%20", "%00", "/%zz", "/../x", "/OPEN"
+    for path in (start + name + end for start in starts for name in names for end in ends):
+        assert proxy.get(f"a.b.test/{path}").status in (400, 401), path
+    for path in ("", "administrator", "x//admin", "a%2Fb;c", "100%25", "admin/open", "?a=/../"):
+        assert proxy.get(f"a.b.test/{path}").seen["path"] == f"/{path}"
+    assert proxy.get("a.b.test/admin//x", login("a:b")).status == 200
+    proxy.put(admin, removed=True)
+    assert (proxy.get("a.b.test//admin").status, proxy.loads) == (200, 1)
+
+
+@pytest.mark.parametrize("secure", [False, True])
+def test_an_idle_connection_reaches_the_current_tasks_after_a_reload(
+    proxy: LocalProxy, port: int, other: int, secure: bool
+) -> None:
+    cert = {"cert": "tls"} if secure else {}
+    proxy.put(TLS, routed("web", {"": f"a.test:{port}", **cert}))
+    with proxy.connect("a.test", secure=secure) as connection:
+        before = json.loads(ask(connection, "a.test")[1])
+        with proxy.old_process():
+            proxy.put(routed("web", {"": f"a.test:{other}", **cert}))
+            assert json.loads(ask(connection, "a.test")[1]) == before | {"port": other}
+
+
+def test_a_task_answers_the_challenges_for_its_own_certificate(
+    proxy: LocalProxy, port: int
+) -> None:
+    own = routed("own", {"": f"a.test:{port},*.a.test:{port}", "cert": "tls"})
+    proxy.put(ACCOUNT, TLS, own, routed("ordered", {"": f"b.test:{port},b.a.test:{port}"}))
+    token = "t" * 43
+    path = f"/.well-known/acme-challenge/{token}"
+    for host in ("a.test", "x.a.test"):
+        assert proxy.get(host + path).seen["path"] == path
+    for host in ("b.test", "b.a.test", "unknown.test"):
+        assert proxy.get(host + path).body == f"{token}.print".encode()
+
+
+@pytest.mark.parametrize("host", ["a.key", "a.ocsp", "a.issuer", "a.sctl"])
+def test_a_host_may_end_like_a_file_of_haproxy(proxy: LocalProxy, port: int, host: str) -> None:
+    secret = Secret(id="tls", spec=SecretSpec(name="tls", data=certificate(host)))
+    proxy.put(secret, routed("web", {"": f"{host}:{port}", "cert": "tls"}))
+    assert (proxy.get(f"https://{host}").status, proxy.loads) == (200, 1)

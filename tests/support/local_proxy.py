@@ -5,6 +5,7 @@ import contextlib
 import json
 import os
 import shutil
+import signal
 import socket
 import ssl
 import subprocess
@@ -138,6 +139,28 @@ class LocalProxy:
         assert asyncio.run(self._control.info())["description"] == "token"
         self._control.write({})
         self.loads += 1
+
+    @contextlib.contextmanager
+    def old_process(self) -> Iterator[None]:
+        """Reload. The old process keeps its connections during the block."""
+        old, self._process = self._process, None
+        assert old is not None
+        with old, socket.socket(socket.AF_UNIX) as admin, admin.makefile("rwb", 0) as talk:
+
+            def is_stopping() -> bool:
+                talk.write(b"show info\n")
+                return b"1" in next(line for line in talk if line.startswith(b"Stopping"))
+
+            try:
+                admin.connect(str(self._control.directory / "sockets" / "admin"))
+                talk.write(b"prompt\nset timeout cli 60\n")
+                assert not is_stopping()
+                self.put(anew=True)
+                old.send_signal(signal.SIGUSR1)
+                wait_until(is_stopping, "the old process is stopping", 30)
+                yield
+            finally:
+                old.kill()
 
     def stop(self) -> None:
         if self._process is not None:

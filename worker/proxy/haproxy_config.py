@@ -6,7 +6,7 @@ Names that users chose are only in maps and the list of certificates, never in t
 import hashlib
 from collections.abc import Iterator
 
-from common.model.certificates import CHALLENGE_PATH, TOKEN_PATTERN
+from common.model.certificates import CHALLENGE_PATH, PROBE_PATH, TOKEN_PATTERN
 from common.model.routes import (
     HEALTH_PATH,
     MARK,
@@ -14,7 +14,6 @@ from common.model.routes import (
     NO_ROUTE,
     NO_TASK,
     PORTS,
-    PROBE_AGENT,
 )
 from worker.proxy.plan import (
     CRT_LIST,
@@ -77,6 +76,23 @@ backend unknown from plain
 string "No route has this name.\\n"
 """
 
+# Refuses other spellings of a path with a password (`plan._protected_paths`). Programs differ in
+# what they decode and when, so no single reading of dot segments is safe.
+_GUARD = rf"""  acl guards be_name,map({map_path("guard")}),set-var(txn.route) -m found
+  acl readable var(txn.plain) -m found
+  acl ambiguous path -i -m reg '%(25)?00'
+  acl ambiguous var(txn.decoded) -m reg '[/\\][.][.]?([/\\;]|$)'
+  acl protected var(txn.route),concat(=,txn.plain,/),map_beg({map_path("protected")}) -m found
+  acl protected var(txn.route),concat(=,txn.host),concat(,txn.plain,/),\
+map_beg({map_path("protected")}) -m found
+  http-request set-var(txn.decoded) path,url_dec if guards
+  http-request set-var(txn.plain) 'path,regsub(";[^/]*",,g),url_dec' if guards
+  http-request set-var(txn.plain) var(txn.plain),url_dec if guards
+  http-request set-var(txn.plain) 'var(txn.plain),regsub("[/\x5c;?#[:space:]]+",/,g),lower' \
+if guards
+  http-request return status 400 content-type text/plain string "The path is ambiguous.\n" \
+if guards !readable || guards ambiguous || guards protected""".replace("\\\n", "")
+
 # The rules for routes with options. If a password cannot be checked, the request is refused.
 # Older HAProxy cannot cut a path at a variable place, so a back reference finds the prefix.
 _SPECIAL = f"""\
@@ -95,6 +111,7 @@ secure_memcmp(txn.digest)" -m bool
   http-request redirect prefix https://%[var(txn.host)] code 308 if !https secure !challenge
   http-request redirect prefix https://%[var(txn.target)] code 308 if moved https
   http-request redirect prefix http://%[var(txn.target)] code 308 if moved
+{_GUARD}
   http-request auth realm Restricted unless !locked || known right
   http-request del-header Authorization if locked
   http-request set-timeout server var(txn.timeout) if timed
@@ -124,11 +141,17 @@ _FRONTEND = f"""\
   acl challenge path_beg {CHALLENGE_PATH}
   acl token path_reg '^{CHALLENGE_PATH.replace(".", "[.]")}{TOKEN_PATTERN}$'
   acl account str(thumbprint),map({map_path("acme")}) -m found
+  acl ours path {PROBE_PATH}
+  acl ours var(txn.host),map({map_path("challenges")}) -m str proxy
+  acl listed var(txn.host),map({map_path("challenges")}) -m found
+  acl listed 'var(txn.host),regsub("^[^.]*",*),map({map_path("challenges")})' -m found
   tcp-request session set-var(sess.client) src,lower
-  http-request return status 200 content-type text/plain lf-string \
-"%[path,field(4,/)].%[str(thumbprint),map({map_path("acme")})]" if challenge token account
-  http-request set-header Connection close if METH_HEAD {{ hdr(user-agent) {PROBE_AGENT} }}
+  http-request allow if {{ stopping }}
   http-request set-var(txn.host) req.fhdr(host),field(1,:/),rtrim(.),lower
+  http-request return status 200 content-type text/plain lf-string \
+"%[path,field(4,/)].%[str(thumbprint),map({map_path("acme")})]" \
+if challenge token account ours || challenge token account !listed
+  http-request set-header Connection close if METH_HEAD
   http-request set-var(txn.path) path
   http-response set-nice {STREAM_NICE} if {{ res.hdr(content-type) -m beg text/event-stream }}"""
 
@@ -145,8 +168,14 @@ def _frontend(scheme: str, *, trusts: bool) -> Iterator[str]:
     Each condition costs about 0.3 % of a request's time, so those with a known result are left out.
     """
     tls = f" ssl crt-list {CRT_LIST} strict-sni alpn h2,http/1.1" if scheme == "https" else ""
+    # After a reload, an idle connection brings its next request to the old worker, which learns
+    # of no new tasks or passwords. So that one passes the request on to the current worker.
+    handover = f"{DIRECTORY}/sockets/{scheme}"
+    yield from (f"backend current-{scheme} from plain", "  timeout server 24h")
+    yield f"  server current {handover} send-proxy-v2"
     yield f"frontend {scheme} from plain"
-    yield from (f'  bind "${scheme.upper()}" v6only{tls}', _FRONTEND)
+    yield f'  bind "${scheme.upper()}" v6only{tls}'
+    yield from (f"  bind {handover} mode 600 accept-proxy", _FRONTEND)
     if trusts:
         yield _TRUST
     yield f"  http-request del-header '{_FORWARDED}' -m reg" + " unless trusted" * trusts
@@ -160,6 +189,7 @@ def _frontend(scheme: str, *, trusts: bool) -> Iterator[str]:
     else:
         yield f"  http-request add-header X-Forwarded-Proto {scheme}"
     yield "  http-request add-header X-Forwarded-For %[var(sess.client)]"
+    yield f"  use_backend current-{scheme} if {{ stopping }} !{{ var(txn.host) -m found }}"
     exact = f"var(txn.host),concat(,txn.path,/),map_beg({map_path('routes')})"
     yield f"  use_backend %[var(txn.backend)] if {{ {exact},set-var(txn.backend) -m found }}"
     parent = "var(txn.host),field(2,.,0),concat(,txn.path,/)"

@@ -9,13 +9,14 @@ The options of a backend never change: the route moves to a new one, with a sing
 request meets the servers of one state with the password of another.
 """
 
+import hashlib
 from collections.abc import Iterable, Iterator, Mapping, Set
 from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
-from common.model.routes import WILDCARD
+from common.model.routes import WILDCARD, wildcard_of
 from common.protocol.routes import RouteEntry
 
 DIRECTORY = "/run/proxy"  # in the container
@@ -23,7 +24,7 @@ CRT_LIST = f"{DIRECTORY}/files/crt-list"
 PLAIN, SPECIAL = "r", "s"  # the kinds of backends, and the first letters of their names
 SPARE_MIN = {PLAIN: 200, SPECIAL: 50}
 # The maps from a special backend to its options
-OPTION_MAPS = ("wildcard", "redirect", "prefix", "timeout", "secret")
+OPTION_MAPS = ("wildcard", "redirect", "prefix", "timeout", "secret", "guard")
 PASSWORDS = "passwords"  # the map from the id of a secret to its digest; no `State` has it
 STAND_IN = "stand-in"  # the `digest` of a certificate that only lets the authority in
 # Servers from the socket lack the defaults. Unused connections are closed soon, because a task that
@@ -120,7 +121,34 @@ def _by_name(wanted: Wanted) -> dict[str, RouteEntry]:
     return {route.host + route.path: route for route in wanted.routes}
 
 
-def _options(route: RouteEntry) -> dict[str, str]:
+def _protected_paths(wanted: Wanted) -> dict[str, list[str]]:
+    """Return the routes that have a host in common with another route that has a password.
+
+    Each comes with [HOST]/PATH/ of those below it, in lower case. It gets a request for such a path
+    only if that is spelled oddly, as in //admin, and its program might serve it all the same.
+    """
+    locked: dict[str, list[RouteEntry]] = {}
+    for route in (one for one in wanted.routes if one.options.secret_id):
+        for host in {route.host, wildcard_of(route.host)}:
+            locked.setdefault(host, []).append(route)
+    return {
+        name: [
+            ("" if one.host == route.host else one.host) + f"{one.path.lower()}/"
+            for one in others
+            if one.host != route.host or len(one.path) > len(route.path)
+        ]
+        for name, route in _by_name(wanted).items()
+        if (others := [one for one in locked.get(route.host, ()) if one is not route])
+    }
+
+
+def _challenge_owners(wanted: Wanted) -> dict[str, str]:
+    """Return who answers each host's ACME challenges: "task" if the cluster orders nothing."""
+    own = (one for one in wanted.routes if one.has_own_certificate or one.host.startswith(WILDCARD))
+    return {one.host: "proxy" for one in wanted.routes} | {one.host: "task" for one in own}
+
+
+def _options(route: RouteEntry, *, guards: bool) -> dict[str, str]:
     """Return the values that the backend of `route` needs, by the names of their maps."""
     options = route.options
     values = (
@@ -129,6 +157,7 @@ def _options(route: RouteEntry) -> dict[str, str]:
         route.path if options.strips else "",
         str(options.timeout_s * 1000 or ""),
         options.secret_id,
+        route.host + route.path if guards else "",
     )
     return {name: value for name, value in zip(OPTION_MAPS, values, strict=True) if value}
 
@@ -136,8 +165,9 @@ def _options(route: RouteEntry) -> dict[str, str]:
 def _backends(old: State | None, wanted: Wanted) -> tuple[dict[str, str], dict[str, int]]:
     """Return the backend of each route, and how many of each kind are used then."""
     backends, used = {}, dict(old.used) if old else dict.fromkeys(SPARE_MIN, 0)
+    protected = _protected_paths(wanted)
     for name, route in _by_name(wanted).items():
-        options = _options(route)
+        options = _options(route, guards=name in protected)
         if old and (had := old.backends.get(name)) and options == _loaded_options(old, had):
             backends[name] = had
         else:
@@ -154,9 +184,11 @@ def _loaded_options(state: State, backend: str) -> dict[str, str]:
 def _state(
     wanted: Wanted, backends: dict[str, str], size: dict[str, int], used: dict[str, int]
 ) -> State:
-    routes = _by_name(wanted)
+    routes, protected = _by_name(wanted), _protected_paths(wanted)
     maps: dict[str, dict[str, str]] = {
         **{name: {} for name in (*OPTION_MAPS, "routes", "wildcard-routes")},
+        "protected": {f"{name}={path}": "1" for name in protected for path in protected[name]},
+        "challenges": _challenge_owners(wanted) if wanted.thumbprint else {},
         "secure": {h: "1" for h, pem in wanted.certificates.items() if pem.digest != STAND_IN},
         "trusted": dict.fromkeys(wanted.trusted, "1"),
         "acme": {"thumbprint": wanted.thumbprint} if wanted.thumbprint else {},
@@ -164,7 +196,7 @@ def _state(
     for name, route in routes.items():
         table = "wildcard-routes" if name.startswith(WILDCARD) else "routes"
         maps[table][f"{name.removeprefix(WILDCARD)}/"] = backends[name]
-        for option, value in _options(route).items():
+        for option, value in _options(route, guards=name in protected).items():
             maps[option][backends[name]] = value
     return State(
         size=size,
@@ -182,8 +214,8 @@ def map_path(name: str) -> str:
 
 
 def certificate_name(host: str) -> str:
-    """Return the name of a certificate's file. With a suffix, a host might be too long for that."""
-    return f"certificates/{host}"
+    """Return the name of a certificate's file. HAProxy gives endings such as .key a meaning."""
+    return f"certificates/{hashlib.sha256(host.encode()).hexdigest()[:32]}.pem"
 
 
 def added_servers(old: State, new: State) -> list[str]:

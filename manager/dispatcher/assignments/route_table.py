@@ -147,6 +147,8 @@ class RouteTable:
             service=route.service.spec.name,
             servers=() if is_guarded else servers,
             guarded_servers=servers if is_guarded else (),
+            check=route.check,
+            has_own_certificate=bool(route.cert),
             options=RouteOptions(
                 redirect=route.redirect,
                 strips=route.strips,
