@@ -36,6 +36,8 @@ class Reason(enum.StrEnum):
     VOLUME_IN_USE = enum.auto()
     AWAITING_PORT = enum.auto()
     NOT_LISTENING = enum.auto()  # AWAITING_PORT for too long
+    AWAITING_RESPONSE = enum.auto()  # it answers with errors, unlike the tasks that run
+    BAD_RESPONSE = enum.auto()  # AWAITING_RESPONSE for too long
 
     # A task could not start.
     BAD_COMMAND = enum.auto()
@@ -80,6 +82,7 @@ class Reason(enum.StrEnum):
 DEPENDENCIES = (Reason.DEPENDENCY, Reason.DEPENDENCY_INCOMPLETE, Reason.DEPENDENCY_MISSING)
 # Why an update replaces no task yet
 UPDATE_HELD = (*DEPENDENCIES, Reason.BACKUP_HOOK, Reason.VOLUME_MOVING)
+START_OVERDUE = (Reason.NOT_LISTENING, Reason.BAD_RESPONSE)
 RUN_STOPPED = (Reason.TIME_LIMIT, Reason.INTERRUPTED)
 NO_SUITABLE_NODE = (Reason.NO_ROOM, Reason.CROWDED_OUT, Reason.NODES_UNFIT, Reason.NO_NEIGHBOR)
 

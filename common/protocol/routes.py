@@ -2,6 +2,8 @@
 
 import msgspec
 
+from common.model.routes import CHECK_OFF
+
 
 class RouteOptions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """What the proxy does with the requests of a route, besides passing them on."""
@@ -25,7 +27,7 @@ class RouteEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     # Nodes of release 0.3.0 ignore `options`. If they must not serve the route without them, its
     # servers travel in this field, which these nodes ignore too.
     guarded_servers: tuple[str, ...] = ()
-    check: str = ""  # the label shoal.route.check
+    check: str = CHECK_OFF  # the label shoal.route.check; leaders before 0.5.0 expect no check
     has_own_certificate: bool = False  # by the label shoal.route.cert
 
 

@@ -15,7 +15,7 @@ from common.model.node import Node, NodeState
 from common.model.remedy import OR, Words, command, joined
 from common.model.service import Service
 from common.model.task import Task, TaskState
-from common.reasons import Reason
+from common.reasons import START_OVERDUE, Reason
 from manager.control.chunked import by_age
 from manager.diagnosis import failure_advice, placement_advice
 from manager.diagnosis.advice import Advice, counted, fewer, listed, start, update
@@ -81,6 +81,9 @@ def _causes(survey: Survey, service: Service, tasks: Sequence[Task]) -> Iterator
     if closed := [task for task in waiting if task.status.reason is Reason.NOT_LISTENING]:
         said = f"{closed[0].status.err} ({counted(len(closed), 'task')})"
         yield Advice((said,), _LISTEN)
+    if failing := [task for task in waiting if task.status.reason is Reason.BAD_RESPONSE]:
+        said = f"{failing[0].status.err} ({counted(len(failing), 'task')})"
+        yield Advice((said,), ("see its log: " + command("service", "logs", service.spec.name),))
     coming = [task for task in waiting if task.status.state.has_node or not task.status.err]
     if coming:
         steps = Counter(_step(view, task) for task in coming)
@@ -144,7 +147,7 @@ def _is_stuck(view: View, service: Service) -> bool:
     ):
         return True
     return last_ended(view, service, tasks) is not None or any(
-        task.status.reason is Reason.NOT_LISTENING or not task.status.state.has_node
+        task.status.reason in START_OVERDUE or not task.status.state.has_node
         for task in tasks
         if waits(task) and task.status.err and not task.waits_for
     )
@@ -282,6 +285,8 @@ def _step(view: View, task: Task) -> str:
         return f"{where}: {task.status.err}"
     if state is TaskState.PREPARING:
         return f"preparing {where}: the image is pulled, and the container created"
+    if task.status.reason in (Reason.AWAITING_RESPONSE, Reason.BAD_RESPONSE):
+        return f"starting {where}: it counts as running when it answers with a status below 500"
     if task.status.reason is Reason.AWAITING_PORT:
         ports = listed(map(str, sorted(route_label.ports(task.service_annotations.labels))))
         return f"starting {where}: it counts as running when its program listens at port {ports}"

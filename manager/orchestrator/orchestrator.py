@@ -25,7 +25,7 @@ from common.model.cluster import Cluster
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
-from common.reasons import Cause, Reason
+from common.reasons import START_OVERDUE, Cause
 from manager.control.chunked import STEP, for_each_in_chunks, sorted_by_age
 from manager.control.loop import PlaceTasks, leave_to_scheduler
 from manager.orchestrator import absent_nodes, dependencies, handover, lost_paths, restart, update
@@ -337,7 +337,7 @@ class Orchestrator:
         old = event.old
         if isinstance(old, Task) and event.action == "update":
             state, before = task.status.state, old.status.state
-            is_overdue = task.status.reason is Reason.NOT_LISTENING is not old.status.reason
+            is_overdue = old.status.reason is not task.status.reason in START_OVERDUE
             if is_overdue or (task.leaving and not old.leaving):
                 self._dirty[task.service_id] = None
                 self._note(task)

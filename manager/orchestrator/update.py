@@ -34,7 +34,7 @@ from common.model.network import ON_EVERY_NODE, Network
 from common.model.node import NodeState
 from common.model.service import Service, ServiceSpec, UpdateStatus
 from common.model.task import Task, TaskState
-from common.reasons import NO_CAUSE, UPDATE_HELD, Cause, Reason
+from common.reasons import NO_CAUSE, START_OVERDUE, UPDATE_HELD, Cause, Reason
 from manager.orchestrator import restart
 from manager.orchestrator.reconcile_state import (
     Key,
@@ -457,7 +457,7 @@ def _is_overdue(context: ServiceContext, slot: Slot, task: Task) -> bool:
         and _is_awaited(context, slot, task)
         and (
             _overdue_at(task, _started(context.service)) <= context.now
-            or task.status.reason is Reason.NOT_LISTENING
+            or task.status.reason in START_OVERDUE
         )
     )
 
@@ -506,7 +506,7 @@ def _reason(task: Task) -> str:
     """Return why the update failed. If `task` has ended, the text begins with Docker's words."""
     if has_exited(task):
         text = f"failure or early termination of task {task.id}"
-    elif task.status.reason is Reason.NOT_LISTENING:
+    elif task.status.reason in START_OVERDUE:
         text = f"task {task.id}"
     else:
         minutes = _progress_limit(task) // dt.timedelta(minutes=1)

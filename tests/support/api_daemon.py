@@ -31,6 +31,7 @@ from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.history.timeline import Timeline
 from manager.local_volumes.change_runner import ChangeRunner
 from manager.raft.status import RaftStatus
+from manager.routes.traffic import Traffic
 from node.api.server.backend import Backend
 from tests.support import build
 from tests.support.fake_kernel import FakeKernel
@@ -108,6 +109,7 @@ def manager_on(store: Any, ids: Ids) -> Any:
         raft=SimpleNamespace(status=LEADING, write_latency=Histogram()),
         history=SimpleNamespace(timeline=Timeline()),
         usage_of=_no_usage,
+        recent_traffic=Traffic(),
         traffic_of=_no_usage,
         is_leader=True,
         leader_address="",

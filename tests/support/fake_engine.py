@@ -28,6 +28,7 @@ from worker.agent.task_secrets import TaskFiles, wanted
 from worker.agent.task_states import ObservedContainer, VolumeUser
 from worker.network.controller.attachable import Attachments
 from worker.network.endpoint_table import Table
+from worker.proxy.status_check import BadResponse
 from worker.volumes.cluster_volumes import ClusterVolumes
 from worker.volumes.volume_requests import Send
 
@@ -65,6 +66,7 @@ class FakeEngine:
         self.cpus = 0.0  # CPUs that each container uses
         self.memory = 0
         self.health = ""  # health of containers that have just started
+        self.bad_response: BadResponse | Unavailable | None = None
         self.closed_port = ""  # why proxies cannot reach the tasks
 
     def tasks(self) -> list[str]:
@@ -149,6 +151,11 @@ class FakeEngine:
 
     async def open_routes(self, task: Task) -> str:
         return self.closed_port
+
+    async def check_status(self, task: Task, *, has_failed: bool) -> BadResponse | None:
+        if isinstance(self.bad_response, Unavailable):
+            raise self.bad_response
+        return self.bad_response
 
     async def stop(self, task: Task) -> None:
         seen = self._containers.get(task.id)

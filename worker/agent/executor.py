@@ -50,6 +50,7 @@ from worker.lasting_failures import LastingFailures
 from worker.proxy import container as proxy_container
 from worker.proxy import log_lines
 from worker.proxy.node_proxy import NodeProxy
+from worker.proxy.status_check import BadResponse
 from worker.volumes.cluster_volumes import ClusterVolumes
 
 if TYPE_CHECKING:
@@ -123,6 +124,10 @@ class Executor(Protocol):
 
     async def open_routes(self, task: Task) -> str:
         """Let proxies reach the routed ports of the running task. Return why they cannot, or ""."""
+        ...
+
+    async def check_status(self, task: Task, *, has_failed: bool) -> BadResponse | None:
+        """Try the task's routes (`worker/proxy/status_check.py`). Raises Unavailable."""
         ...
 
     async def stop(self, task: Task) -> None:
@@ -379,6 +384,11 @@ class EngineExecutor:
             return ""
         netns = container.sandbox.netns
         return await read_in_thread(routed_ports.open_ports, container.pid, netns, own.ip, ports)
+
+    async def check_status(self, task: Task, *, has_failed: bool) -> BadResponse | None:
+        if (own := routed_ports.route_address(task)) is None:
+            return None
+        return await self._proxy.check_status(task, str(own.ip), has_failed=has_failed)
 
     async def stop(self, task: Task) -> None:
         container = self._find(task.id)

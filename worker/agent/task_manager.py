@@ -20,10 +20,12 @@ from common.asyncio_tasks import race
 from common.clock import Clock
 from common.errors import PortTaken, ShoalError, Unavailable, describe, reason_of
 from common.model import port_wait
+from common.model.extension_labels import ROUTE
 from common.model.task import ContainerStatus, Task, TaskState, TaskStatus
 from common.protocol.timing import retries
-from common.reasons import Reason
+from common.reasons import NO_CAUSE, Cause, Reason
 from common.waiting import at_most, wait_set
+from worker.agent import response_wait
 from worker.agent.executor import Executor
 from worker.agent.local_restart import restart_delay_s
 from worker.agent.task_states import ObservedContainer, Step, ending, exit_reason, moved, next_step
@@ -88,6 +90,7 @@ class TaskManager:
         self._is_released = False
         self._kept_files = status.kept_files
         self._listen_since: float | None = None  # when the wait for the routed ports has begun
+        self._check_since: float | None = None  # the same for a good response
         self._news = asyncio.Event()  # set when `run` has to look at the task again
         self._stopping = asyncio.Event()
         self._started = asyncio.Event()
@@ -280,13 +283,39 @@ class TaskManager:
         is_new = self.status.state is TaskState.STARTING
         is_revived = self.status.boot_id not in ("", self._boot_id)
         if not reason or seen.health or not (is_new or (is_revived and not is_overdue)):
-            self._set_state(TaskState.RUNNING, "started", seen)
+            if is_new and ROUTE in self.task.service_annotations.labels:
+                await self._unless(self._stopping, self._report_if_answering(seen))
+            else:
+                self._set_state(TaskState.RUNNING, "started", seen)
             return
         message, err = (port_wait.OVERDUE, reason) if is_overdue else (port_wait.WAITING, "")
         if is_new and (message, err) != (self.status.message, self.status.err):
             code = Reason.NOT_LISTENING if is_overdue else Reason.AWAITING_PORT
             self._set_state(TaskState.STARTING, message, seen, err, code)
         await wait_set(self._news, poll_s(waited_s))
+
+    async def _report_if_answering(self, seen: ObservedContainer) -> None:
+        """Report that the task runs, unless it answers worse than those that have the requests."""
+        now, before = asyncio.get_running_loop().time, self.status.reason
+        since = self._check_since = now() if self._check_since is None else self._check_since
+        has_failed = before is Reason.BAD_RESPONSE
+        try:
+            bad = await self._executor.check_status(self.task, has_failed=has_failed)
+            cause = response_wait.cause(bad, now() - since, has_failed=has_failed)
+        except Unavailable:  # without a proxy, nothing new is known
+            is_held = has_failed or before is Reason.AWAITING_RESPONSE
+            cause = Cause(before, self.status.err) if is_held else NO_CAUSE
+        if self._executor.observe(self.task.id) != seen:
+            return
+        if not cause:
+            self._check_since = None
+            self._set_state(TaskState.RUNNING, "started", seen)
+            return
+        if (cause.reason, cause.text) != (before, self.status.err):
+            self._set_state(
+                TaskState.STARTING, response_wait.MESSAGE, seen, cause.text, cause.reason
+            )
+        await wait_set(self._news, response_wait.pause_s(now() - since))
 
     def _report_wait(self, reason: str, seen: ObservedContainer | None) -> None:
         if reason and reason != self.status.err:

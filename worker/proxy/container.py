@@ -10,6 +10,7 @@ from common.host import haproxy
 from common.model.container import ContainerCreate, HostConfig
 from common.model.mounts import Mount
 from common.model.routes import NODE_HAPROXY
+from common.reasons import Reason
 from worker.proxy.haproxy_config import CONFIG
 from worker.proxy.plan import DIRECTORY
 
@@ -27,7 +28,10 @@ def confined(body: ContainerCreate, directory: Path) -> ContainerCreate:
     if body.image == NODE_HAPROXY:
         program = haproxy.find()
         if not program:
-            raise NotFound(f"this node has no program haproxy; {haproxy.INSTALL}")
+            raise NotFound(
+                f"this node has no program haproxy; {haproxy.INSTALL}",
+                reason=Reason.HAPROXY_MISSING,
+            )
         mounts += (_bind(Path(at), at, read_only=True) for at in _SYSTEM if os.path.isdir(at))
     host = body.host_config or HostConfig()
     options = "-W", "-db", "-S", f"{DIRECTORY}/sockets/master,mode,600"

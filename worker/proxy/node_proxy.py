@@ -22,13 +22,16 @@ from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.backoff import Backoff
 from common.errors import Unavailable
 from common.model.routes import PROXY
-from common.protocol.routes import RouteChange
+from common.model.task import Task
+from common.protocol.routes import RouteChange, RouteEntry
 from common.waiting import wait_set
+from common.wire.http_probe import Response
 from worker.lasting_failures import LastingFailures
 from worker.proxy import container, haproxy_config, plan, statistics
 from worker.proxy.control import Control, NotRunning
 from worker.proxy.plan import State, Wanted
 from worker.proxy.route_table import Checked, RouteTable
+from worker.proxy.status_check import BadResponse, ask_task, find_regression
 from worker.proxy.task_checks import TaskChecks
 
 log = logging.getLogger(__name__)
@@ -100,6 +103,25 @@ class NodeProxy:
                     text = await self.control.ask(statistics.COMMAND)
                     return await read_in_thread(statistics.parse, text, self._worker.state)
         return []
+
+    async def check_status(
+        self, task: Task, address: str, *, has_failed: bool
+    ) -> BadResponse | None:
+        """See `find_regression`. Raises Unavailable without a proxy or its table."""
+
+        async def ask(route: RouteEntry, server: str) -> Response:
+            return await ask_task(
+                pid, route, server, secure=self._table.has_certificate(route.host)
+            )
+
+        try:
+            pid = await self.control.pid()
+        except OSError as error:
+            raise NotRunning("HAProxy does not run") from error
+        if not await wait_set(self._is_known, SETTLE_S):
+            raise Unavailable("no manager has sent the routes")
+        entries, labels = self._table.routes_of(task.service_id), task.service_annotations.labels
+        return await find_regression(entries, address, labels, ask, has_failed=has_failed)
 
     async def run(self) -> None:
         """Send changes to HAProxy until cancelled."""

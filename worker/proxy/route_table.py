@@ -54,6 +54,12 @@ class RouteTable:
         """Return the unchecked certificates. It is the same object until one of them changes."""
         return self._certificates
 
+    def routes_of(self, service_id: str) -> tuple[RouteEntry, ...]:
+        return self._routes.get(service_id, ())
+
+    def has_certificate(self, host: str) -> bool:
+        return host in self._given
+
     def wanted(self, certificates: dict[str, Pem]) -> Wanted:
         return Wanted(
             routes=tuple(route for entries in self._routes.values() for route in entries),

@@ -57,7 +57,14 @@ class DiagnosisRoutes:
             whole = manager.store.view()
         now, own_id = self._daemon.clock.now(), self._daemon.swarm.node_id
         found = await every_problem(
-            view, whole, managers, _timeline(manager), now, own_id, only=wanted
+            view,
+            whole,
+            managers,
+            _timeline(manager),
+            now,
+            own_id,
+            only=wanted,
+            traffic=manager.recent_traffic,
         )
         return json_response(found)
 
@@ -132,7 +139,8 @@ async def _changes(manager: "Manager", clock: Clock, own_id: str) -> AsyncGenera
     from manager.diagnosis.route_watch import RouteWatch
     from manager.store.watch import WatchLagged
 
-    with manager.store.watch(kinds=KINDS) as watcher, closing(RouteWatch(own_id)) as routes:
+    routes = RouteWatch(own_id, manager.recent_traffic)
+    with manager.store.watch(kinds=KINDS) as watcher, closing(routes):
         overview = Overview(manager.store.view())
         while manager.is_leader:
             managers, history = managers_of(manager.raft.status), _timeline(manager)

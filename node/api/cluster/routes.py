@@ -52,6 +52,7 @@ class ProxyRoutes:
                     "Requests": one.requests,
                     "Errors": one.errors,
                     "LatencySeconds": one.latency_s,
+                    "History": [*manager.recent_traffic.samples.get(one.route, ())],
                 }
                 for one in found
             }

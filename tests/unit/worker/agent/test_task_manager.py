@@ -12,14 +12,17 @@ from msgspec.structs import replace
 
 from common.errors import Unavailable
 from common.model import port_wait
+from common.model.base import Annotations
 from common.model.task import Task, TaskState, TaskStatus
 from common.protocol.timing import WORK_S
+from common.reasons import Reason
 from tests.support import build
 from tests.support.fake_engine import FakeEngine
 from tests.support.memory_proposer import LoopClock
 from worker.agent.task_manager import TaskManager, remove_leftover
 from worker.agent.volume_fence import VolumeFence
 from worker.engine.slots import Slots
+from worker.proxy.status_check import BadResponse
 
 TASK = build.task(state=TaskState.ASSIGNED)
 
@@ -47,13 +50,16 @@ class FailingEngine(FakeEngine):
 
 @asynccontextmanager
 async def run_task(
-    engine: FailingEngine, statuses: list[TaskStatus], until: TaskState = TaskState.RUNNING
+    engine: FailingEngine,
+    statuses: list[TaskStatus],
+    until: TaskState = TaskState.RUNNING,
+    task: Task = TASK,
 ) -> AsyncIterator[TaskManager]:
     """Start a task, and check at the end that nothing of it remains."""
     may_start = asyncio.Event()
     may_start.set()
     task_manager = TaskManager(
-        TASK,
+        task,
         TASK.status,
         engine,
         Slots(WORK_S),
@@ -150,6 +156,31 @@ async def test_a_task_runs_once_its_routed_port_is_open_however_late(wait_s, mes
         engine.closed_port = ""
         await asyncio.sleep(2)
         assert (statuses[-1].state, statuses[-1].err, engine.stopped) == (TaskState.RUNNING, "", [])
+
+
+@pytest.mark.parametrize(
+    ("bad", "wait_s", "reason"),
+    [
+        (BadResponse("bad", 500), 20, Reason.AWAITING_RESPONSE),
+        (BadResponse("bad", 500), 40, Reason.BAD_RESPONSE),
+        (BadResponse("bad", 503), 50, Reason.AWAITING_RESPONSE),
+        (BadResponse("bad", 0), 900, Reason.BAD_RESPONSE),
+        (BadResponse("bad", 503, is_maintenance=True), 10, Reason.AWAITING_RESPONSE),
+    ],
+)
+async def test_a_task_with_bad_responses_runs_only_after_a_good_one(bad, wait_s, reason) -> None:
+    engine, statuses = FailingEngine(), list[TaskStatus]()
+    engine.bad_response, engine.health = bad, "healthy"
+    task = replace(TASK, service_annotations=Annotations(labels={"shoal.route": "a.test:80"}))
+    async with run_task(engine, statuses, task=task, until=TaskState.STARTING):
+        await asyncio.sleep(wait_s)
+        engine.bad_response = Unavailable("the proxy restarts")
+        await asyncio.sleep(30)
+        assert (statuses[-1].state, statuses[-1].reason) == (TaskState.STARTING, reason)
+        assert len(statuses) < 10
+        engine.bad_response = bad if bad.is_maintenance else None
+        await asyncio.sleep(30)
+        assert (statuses[-1].state, statuses[-1].err) == (TaskState.RUNNING, "")
 
 
 async def test_a_health_check_replaces_the_wait_for_the_port() -> None:
