@@ -23,9 +23,9 @@ from common.backoff import Backoff
 from common.errors import Unavailable
 from common.model.routes import PROXY
 from common.model.task import Task
+from common.protocol.http_probe import Response
 from common.protocol.routes import RouteChange, RouteEntry
 from common.waiting import wait_set
-from common.wire.http_probe import Response
 from worker.lasting_failures import LastingFailures
 from worker.proxy import container, haproxy_config, plan, statistics
 from worker.proxy.control import Control, NotRunning

@@ -14,9 +14,9 @@ from common.asyncio_tasks import run_in_thread_shielded
 from common.errors import Invalid
 from common.model import route_label, routes
 from common.model.extension_labels import ROUTE
+from common.protocol import http_probe
+from common.protocol.http_probe import Response
 from common.protocol.routes import RouteEntry
-from common.wire import http_probe
-from common.wire.http_probe import Response
 from worker.network.netns import NamespaceHelper
 from worker.proxy.haproxy_config import CONNECT_S
 from worker.proxy.plan import address_of
