@@ -63,7 +63,8 @@ log = logging.getLogger(__name__)
 TIMEOUTS_MAX = 4
 DESCRIBE_S = 5.0  # at most twice this time passes between two checks of the node's description
 # A changed node description needs a new session. This waits while clients use the present session,
-# for a shell in a container for example, but at most this many seconds.
+# for a shell in a container for example, but at most this many seconds. Backups, restores and moves
+# end by themselves, so they may take longer.
 HOLD_S = 3600.0
 REDIRECTS_MAX = 3  # follow at most this many redirects from manager to manager without a wait
 # While no packet gets through, attempts cost the managers nothing. They begin at least this often,
@@ -383,14 +384,14 @@ class Agent:
 
     async def watch(
         self,
-        is_in_use: Callable[[], bool],
+        requests: Callable[[], set[type]],
         send: Callable[[WarningsChanged], Awaitable[None]] | None,
     ) -> None:
         """Raise _NewSessionNeeded when the agent needs a new session.
 
         It needs one if there is another manager to try, or if the node's description has changed.
-        While clients use the session, a changed description has to wait, but at most `HOLD_S`
-        seconds. With `send`, changed warnings need no new session.
+        While clients use the session, a changed description has to wait; see `HOLD_S`.
+        With `send`, changed warnings need no new session.
         """
         told_at = _now()  # last time when the managers had the current description
         while True:
@@ -403,7 +404,7 @@ class Agent:
                 self._described = msgspec.structs.replace(self._described, warnings=warnings)
             if described == self._described:
                 told_at = now
-            waits = is_in_use() and now - told_at < HOLD_S
+            waits = VolumeRequest in requests() or (requests() and now - told_at < HOLD_S)
             if self._hints or (told_at < now and not waits):
                 raise _NewSessionNeeded
 
