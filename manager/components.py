@@ -114,7 +114,7 @@ class ManagerParts:
             *leader_loops.service_loops(self._ids, scheduler),
             ClusterRelease(),
             HeldDuringRecovery(Deployer(self.api.deployments, route_checks)),
-            HeldDuringRecovery(CronJobs()),
+            HeldDuringRecovery(CronJobs(), in_drills=True),
             BackupJobs(self._ids),
             ConstraintEnforcer(),
             VolumeEnforcer(),

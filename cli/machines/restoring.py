@@ -22,11 +22,17 @@ class Restoring(NamedTuple):
 
     kit: Kit
     versions: Sequence[str]
+    is_drill: bool = False
 
     def is_under_way(self, manager: Client) -> bool:
         """Whether the lost nodes are yet to be replaced. Raises CliError for another cluster."""
         body = to_builtins(self.kit)
         found = cluster.patiently(lambda: _unless_refused(manager, body))
+        if found.get("IsDrill", False) != self.is_drill:
+            how = "without" if self.is_drill else "with"
+            raise CliError(
+                f"this cluster was restored {how} --drill: go on {how} it, or give empty machines"
+            )
         return bool(found["IsRecovering"])
 
     def state(
@@ -34,7 +40,7 @@ class Restoring(NamedTuple):
     ) -> None:
         """Make an empty machine the only manager. `addresses` are as for `swarm init`."""
         query = {f"{key[0].lower()}{key[1:]}": value for key, value in addresses.items()}
-        self._follow(daemon, _STATE, {**query, "dryRun": dry}, say)
+        self._follow(daemon, _STATE, {**query, "dryRun": dry, "drill": self.is_drill}, say)
 
     def nodes(self, manager: Client, ids: Sequence[str], say: Say) -> None:
         """Let the nodes `ids` replace the lost ones, and wait until the services run."""

@@ -54,6 +54,7 @@ class Snapshot(Model, frozen=True, kw_only=True):
     key: str = ""  # `VolumeRecord.key`: a volume that is removed and created again gets another
     cluster_id: str
     plan_id: str
+    is_foreign: bool = False  # set by the leader: its cluster does not descend from this version
 
 
 class Recovery(Model, frozen=True, kw_only=True):
@@ -63,6 +64,7 @@ class Recovery(Model, frozen=True, kw_only=True):
     successors: dict[str, str] = {}  # id of a lost node -> id of the new one in its place
     volumes: dict[str, dt.datetime] = {}  # the version of each volume whose restore has begun
     notes: tuple[str, ...] = ()  # for the user
+    is_drill: bool = False  # the cluster only reads the repository, and starts no scheduled job
 
 
 class BackupPlan(Object, frozen=True, kw_only=True):
@@ -79,6 +81,31 @@ class BackupPlan(Object, frozen=True, kw_only=True):
     # backup is made
     is_recovering: bool = False
     recovery: Recovery | None = None  # only in a cluster that was restored from its kit
+    # Id of each plan from which this one descends -> until when its versions are this cluster's.
+    # The id "" stands for any plan. If a leader of 0.4.0 drops the field, `created_at` decides.
+    ancestors: dict[str, dt.datetime] = {}
+
+    @property
+    def is_drill(self) -> bool:
+        return self.recovery is not None and self.recovery.is_drill
+
+    def lineage(self, end: dt.datetime) -> dict[str, dt.datetime]:
+        """Return the `ancestors` of a plan that continues this one from `end` on."""
+        return (self.ancestors or {"": self.created_at}) | {self.id: end}
+
+
+class VolumeAge(Model, frozen=True, kw_only=True):
+    """What shows that a volume has started anew between two backups."""
+
+    created_at: dt.datetime | None = None  # None: a move or restore has brought its files
+    oldest_file: dt.datetime | None = None  # the earliest modification time
+    files: int = 0
+
+
+class DataLoss(Model, frozen=True, kw_only=True):
+    text: str
+    last_good: dt.datetime  # the version before it
+    until_size: int = 0  # it is over when the volume has so many bytes again; 0: at no size
 
 
 class BackupStatus(Object, frozen=True, kw_only=True):
@@ -93,6 +120,11 @@ class BackupStatus(Object, frozen=True, kw_only=True):
     check_result: str = ""  # what it has shown
     check_failed_at: dt.datetime | None = None  # of the last check, unless that has succeeded
     check_error: str = ""
+    # Since 0.5.0. An earlier leader drops these fields, and then behaves as it always has.
+    age: VolumeAge = VolumeAge()  # at the last good backup
+    loss: DataLoss | None = None
+    waits_for_schedule: bool = False  # an earlier attempt would only fail again, and do harm
+    is_damaged: bool = False  # only for REPOSITORY: until a check has read all its data
 
 
 def version_of(made_at: dt.datetime) -> str:
@@ -119,7 +151,7 @@ class Covered(Model, frozen=True, kw_only=True):
 
 
 class Uncovered(Model, frozen=True, kw_only=True):
-    """A volume, or the directory of a bind mount, to which a service writes without a backup."""
+    """A volume, the directory of a bind mount, or SERVICE:PATH, that has no backup."""
 
     name: str
     services: tuple[str, ...]
@@ -135,6 +167,7 @@ class BackupOverview(Model, frozen=True, kw_only=True):
     keep: str = ""
     next_at: dt.datetime | None = None
     is_recovering: bool = False
+    is_drill: bool = False
     covered: tuple[Covered, ...] = msgspec.field(default_factory=lambda: ())
     uncovered: tuple[Uncovered, ...] = msgspec.field(default_factory=lambda: ())
     note: str = ""  # one line about data without any backup, for `shoal why`; "": there is none

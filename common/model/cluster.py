@@ -1,5 +1,6 @@
 """The settings and keys of the cluster, stored as one object."""
 
+import datetime as dt
 from ipaddress import IPv4Interface, IPv4Network, IPv6Network
 
 import msgspec
@@ -197,3 +198,5 @@ class Cluster(Object, frozen=True, kw_only=True):
     # Whether tasks wait for the home of their volumes if no label shoal.volumes decides. False in
     # clusters from before release 0.3.0, whose users expect a lost node's tasks to be replaced.
     waits_for_homes: bool = False
+    # `BackupPlan.ancestors` for the next plan, from the time when backups were disabled
+    backup_lineage: dict[str, dt.datetime] = {}

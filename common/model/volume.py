@@ -186,6 +186,7 @@ class VolumeCopy(Model, frozen=True, kw_only=True):
     # The files that tasks wrote are gone. A container may have created an empty volume since.
     is_lost: bool = False
     stack: str = ""  # value of the volume's label com.docker.stack.namespace
+    backup: str = ""  # value of its label shoal.backup; its node reports it to each new leader
     # Measured only if there are copies to choose from
     size: int = -1  # in bytes; -1: unknown
     changed_at: float = 0.0  # in seconds since 1970; 0: unknown

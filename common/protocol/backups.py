@@ -10,7 +10,7 @@ import datetime as dt
 
 import msgspec
 
-from common.model.backups import Repository, Snapshot
+from common.model.backups import Repository, Snapshot, VolumeAge
 
 OPEN = "open"  # fail unless this node can read the repository, and write to it
 CREATE = "create"  # like OPEN, but first create the repository if there is none
@@ -24,6 +24,10 @@ CHECK_CLUSTER = "check-cluster"  # read the state and the images in the snapshot
 CHECK_REPOSITORY = "check-repository"
 FORGET = "forget"  # remove `snapshot_ids`, and the unfinished snapshots of `plan_id`
 PRUNE = "prune"  # free the space of removed snapshots
+UNLOCK = "unlock"  # remove the locks that this node's own dead runs have left
+
+# Failures on which the leader acts
+LOCKED, DAMAGED, PAUSE_TOO_SHORT = "locked", "damaged", "pause-too-short"
 
 
 class TaskVolume(msgspec.Struct, frozen=True, kw_only=True):
@@ -47,6 +51,11 @@ class BackupTask(msgspec.Struct, frozen=True, kw_only=True):
     pause_s: float = 0.0  # SAVE: the longest pause of the volumes' writers; 0: they keep running
     task_ids: tuple[str, ...] = ()
     snapshot_ids: tuple[str, ...] = ()
+    # All managers know `BackupResult.failure`, and snapshots that a marker has finished.
+    has_new_managers: bool = False
+    verify: bool = False  # SAVE and SAVE_CLUSTER: keep a snapshot only if it can be read back
+    unstarted_task_ids: tuple[str, ...] = ()  # CHECK: only look whether the backup has their data
+    data_subset: str = ""  # CHECK_REPOSITORY: also read this part of the data, such as "3/8"
 
 
 class BackupResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -58,3 +67,6 @@ class BackupResult(msgspec.Struct, frozen=True, kw_only=True):
     paused_s: float = 0.0
     repository_id: str = ""  # OPEN and CREATE: the id in restic's config
     notes: tuple[str, ...] = ()  # for the user: what a check has shown, or a warning of OPEN
+    ages: dict[str, VolumeAge] = {}  # SAVE: by volume
+    failure: str = ""  # LOCKED, DAMAGED or PAUSE_TOO_SHORT; other failures are the reply's error
+    error: str = ""  # the text for `failure`

@@ -66,6 +66,7 @@ class ReportedVolume(msgspec.Struct, frozen=True, kw_only=True):
     is_plain: bool = True  # False: it has options or a driver, so its files may be anywhere
     stack: str = ""  # value of its label com.docker.stack.namespace
     mark: VolumeMark | None = None
+    backup: str = ""  # value of its label shoal.backup
 
 
 class VolumeReport(msgspec.Struct, frozen=True, kw_only=True):

@@ -83,15 +83,25 @@ def served_by(container: ContainerSpec, same_image: ContainerSpec | None = None)
     return _BY_IMAGE.get(image) or (_named(same_image) if same_image is not None else None)
 
 
+def chosen_directory(container: ContainerSpec) -> str:
+    """Return the data directory that an option or a variable gives to a server, or ""."""
+    words = (*container.command, *container.args)
+    settings = (*itertools.pairwise(words), *(w.split("=", 1) for w in (*words, *container.env)))
+    return next((s[-1] for s in settings if s[0] in _SETTINGS and s[-1].startswith("/")), "")
+
+
+def data_directories(container: ContainerSpec, database: Database) -> list[str]:
+    """Return where the server in `container` may have its data, the likeliest place first."""
+    chosen = chosen_directory(container)
+    # Many images have their data in /data, or are configured to.
+    return [chosen] if chosen else [*database.directories.split(), "/data"]
+
+
 def data_of(container: ContainerSpec, database: Database | None) -> Data | None:
     """Return where the server of `database` in `container` has its data, if the spec shows it."""
     if database is None:
         return None
-    words = (*container.command, *container.args)
-    settings = (*itertools.pairwise(words), *(w.split("=", 1) for w in (*words, *container.env)))
-    chosen = [one[-1] for one in settings if one[0] in _SETTINGS and one[-1].startswith("/")]
-    # Many images have their data in /data, or are configured to.
-    for directory in map(PurePosixPath, chosen[:1] or (*database.directories.split(), "/data")):
+    for directory in map(PurePosixPath, data_directories(container, database)):
         above = (mount for mount in container.mounts if directory.is_relative_to(mount.target))
         mount = max(above, key=lambda one: len(one.target), default=None)
         if mount is not None and mount.source and not mount.read_only:

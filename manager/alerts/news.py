@@ -56,7 +56,10 @@ class Errors:
 
     def see(self, problems: Iterable[Problem], now: float) -> None:
         # The expiry of a client certificate never becomes an error: only its holder is locked out.
-        urgent = (one for one in problems if one.severity == "error" or one.kind == "access")
+        # Nor does a volume that may have lost its data: that may be intended.
+        urgent = (
+            one for one in problems if one.severity == "error" or one.kind in ("access", "backup")
+        )
         self._present = {_key(one): one for one in urgent}
         for key in {*self._present, *map(_subject, self._present)}:
             if (seen := self._seen.get(key)) is None:

@@ -11,6 +11,7 @@ from common.model.cluster import Cluster
 from common.model.node import Node, Role
 from common.model.service import Service
 from common.model.task import Task
+from manager.backup.drill import for_drill
 from manager.ca import revocation
 from manager.force_new_cluster import as_worker
 from manager.store.persistent_map import STEP
@@ -41,17 +42,22 @@ def restored(
     This is a generator that yields between small steps.
     """
     version, changed = Version(index=index), {}
+    view, is_drill = View(tables, 0), recovering is not None and recovering.is_drill
     for kind in KINDS:
         objects: dict[str, Object] = {}
         for count, object in enumerate(tables.table(kind.type).all()):
             if isinstance(object, BackupPlan):
-                plan = recovering or replace(object, is_recovering=False, recovery=None)
+                recovery = object.recovery if object.is_drill else None
+                plan = recovering or replace(object, is_recovering=False, recovery=recovery)
+                plan = replace(plan, ancestors=object.lineage(manager.created_at))
                 # With another id, the old and the new cluster can tell their snapshots apart.
                 objects[manager.id] = replace(
                     plan, id=manager.id, created_at=manager.created_at, version=version
                 )
             elif not (recovering and _waits_for_node(object)):
-                objects[object.id] = _renewed(tables, object, version, manager)
+                kept = for_drill(view, object) if is_drill else object
+                if kept is not None:
+                    objects[object.id] = _renewed(tables, kept, version, manager)
             if not count % STEP:
                 yield
         if kind.type is Node:

@@ -17,10 +17,12 @@ from common.model.backups import (
 )
 from common.model.base import ZERO_TIME
 from common.model.service import Service
-from common.model.volume import CopyState, VolumeCopy, VolumeRecord
+from common.model.task import ContainerSpec, Task
+from common.model.volume import CopyState, VolumeCopy, VolumeRecord, origin_of
+from common.volumes import databases
 from manager.backups import schedule
 from manager.backups.repository import plan_of
-from manager.specs import backup_labels, cluster_volumes, extensions, local_volumes
+from manager.specs import backup_labels, cluster_volumes, extensions, local_volumes, unnamed_volumes
 from manager.specs.local_volumes import Scope
 from manager.store.view import View
 from manager.volume_rules import records, sharing, users
@@ -62,7 +64,22 @@ def is_left_out(view: View, volume: str) -> bool:
         for mount in local_volumes.mounts_of(service, volume, slot)
     ]
     deciding = [mount for mount in mounts if not mount.read_only] or mounts
-    return bool(deciding) and all(map(backup_labels.is_left_out, deciding))
+    own = _own_label(view, records.get(view, volume))
+    if not deciding:
+        return backup_labels.is_off(own)
+    return all(backup_labels.is_left_out(mount, own) for mount in deciding)
+
+
+def _own_label(view: View, record: VolumeRecord) -> str:
+    """Return the label shoal.backup from `volume create`, for mounts that have none.
+
+    A volume also keeps the labels of the mount that has created it, which may have changed since.
+    So the label does not count in a stack's volume, and it ends no backups that have begun.
+    """
+    copy = record.on(record.home) or next(iter(record.copies), None)
+    status = view.get(BackupStatus, record.id)
+    has_begun = status is not None and status.updated_at >= record.created_at
+    return "" if copy is None or copy.stack or has_begun else copy.backup
 
 
 def targets(view: View) -> list[Target]:
@@ -153,7 +170,7 @@ def named(view: View, name: str, volumes: Collection[str]) -> list[str]:
 
 
 def uncovered(view: View) -> list[Uncovered]:
-    """Return the places with data of services that enabled backups would not cover."""
+    """Return the places with data that enabled backups would not cover."""
     found: dict[str, Uncovered] = {}
     for service in view.all(Service):
         if service.pending_delete or users.is_visitor(service.spec):
@@ -169,10 +186,46 @@ def uncovered(view: View) -> list[Uncovered]:
     for record in records.every(view):
         home = _home_with_files(record)
         is_new = home and not home.is_lost and view.get(BackupStatus, record.id) is None
-        if is_new and not users.services_of(view, record.id):
+        if is_new and not users.services_of(view, record.id) and not is_left_out(view, record.id):
             reason = "no service uses it any more; mount it in one, or remove it"
             found[record.id] = Uncovered(name=record.id, services=(), reason=reason)
+        if record.id not in found and (gap := _other_copies(view, record)):
+            found[record.id] = gap
     return [found[name] for name in sorted(found)]
+
+
+def _other_copies(view: View, record: VolumeRecord) -> Uncovered | None:
+    """Describe the files that nodes have under a volume's name, besides those that are saved."""
+    saved = record.home if _target(view, record) else ""
+    copies = [copy for copy in records.existing(record) if copy.node_id != saved]
+    if record.is_path or not copies:
+        return None
+    services, where = users.services_of(view, record.id), names_of(copies)
+    # Without backups, `why` speaks only of what enabling them would cover, and of services' data.
+    is_wanted = plan_of(view) is None or _has_job(services)
+    if is_left_out(view, record.id):
+        reason, is_wanted = "it has the label shoal.backup=off", True
+    elif origin_of(record.id) or all(copy.state is CopyState.OLD for copy in copies):
+        reason, is_wanted = f"the files on {where} are an old copy", True
+    elif saved:
+        reason = f"only its home is backed up, not the files on {where}"
+    elif services:
+        reason = f"it has files on {where}, but no home"
+    else:
+        reason = f"it is on {where}, and no service uses it; mount it in one, or remove it"
+    names = tuple(sorted(service.spec.name for service in services))
+    return Uncovered(name=record.id, services=names, reason=reason, is_wanted=is_wanted)
+
+
+def _unnamed(view: View, service: Service) -> Iterator[tuple[str, str, bool]]:
+    container = service.spec.task_template.container_spec or ContainerSpec()
+    declared = unnamed_volumes.reported(view.find(Task, service_id=service.id), container.image)
+    # Global services mostly run a server's image as an agent.
+    is_agent = service.spec.mode.global_ is not None and not databases.served_by(container)
+    is_scratch = is_agent or sharing.label_of(service) == local_volumes.ANYWHERE
+    for path, reason in unnamed_volumes.lost_paths(container, declared).items():
+        remedy = "copy the files out, and mount a named volume at this path"
+        yield f"{service.spec.name}:{path}", f"{reason}; {remedy}", is_scratch
 
 
 def _gaps(view: View, service: Service) -> Iterator[tuple[str, str, bool]]:
@@ -180,6 +233,7 @@ def _gaps(view: View, service: Service) -> Iterator[tuple[str, str, bool]]:
     binds = () if service.spec.mode.is_job else local_volumes.data_binds(service.spec.task_template)
     for path in dict.fromkeys(mount.source.rstrip("/") for mount in binds):
         yield path, "it is a bind mount; use a named volume", False
+    yield from () if service.spec.mode.is_job else _unnamed(view, service)
     for mount in cluster_volumes.mounts(service.spec.task_template):
         if not mount.read_only:
             yield mount.source, "it is a cluster volume; back it up in its storage system", False
@@ -228,7 +282,8 @@ def overview(view: View, now: dt.datetime) -> BackupOverview:
         address=plan.kit.repository.address,
         schedule=plan.schedule,
         keep=plan.keep,
-        next_at=schedule.next_after(plan, now),
+        next_at=None if plan.is_drill else schedule.next_after(plan, now),
+        is_drill=plan.is_drill,
         is_recovering=plan.is_recovering,
         covered=tuple(covered),
         uncovered=tuple(gaps),

@@ -10,10 +10,17 @@ from common.errors import Conflict, Invalid, NotFound, ShoalError, describe
 from common.ids import Ids
 from common.model.backups import KEEP, SCHEDULE, BackupPlan, BackupStatus, Kit, NewBackupPlan
 from common.model.base import to_json
+from common.model.cluster import Cluster
 from common.model.node import Node
 from common.protocol.backups import CREATE, LIST, OPEN
-from manager.backups import retention
-from manager.backups.repository import RemoteRepository, cluster_id_of, plan_of
+from manager.backups import retention, schedule
+from manager.backups.repository import (
+    RemoteRepository,
+    check_no_drill,
+    cluster_id_of,
+    has_new_managers,
+    plan_of,
+)
 from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.local_volumes.prepared import Progress
 from manager.specs import cron
@@ -43,8 +50,11 @@ class Plans:
         def write(tx: Tx) -> None:
             if (plan := plan_of(tx)) is None:
                 raise NotFound("backups are not enabled")
-            _check_not_recovering(plan)
+            _check_changeable(plan)
             tx.delete(BackupPlan, plan.id)
+            lineage = plan.lineage(schedule.NEVER)  # no other cluster has a plan with its id
+            for cluster in tx.find(Cluster) if has_new_managers(tx) else ():
+                tx.put(replace(cluster, backup_lineage=lineage))
             for status in tx.find(BackupStatus):
                 tx.delete(BackupStatus, status.id)
 
@@ -57,9 +67,11 @@ class Plans:
         _check_kit(asked.kit)
         old = plan_of(view)
         if old is not None:
-            _check_not_recovering(old)
+            _check_changeable(old)
             _check_same(old.kit, asked.kit)
         plan = old or BackupPlan(id=self._ids.new(), kit=asked.kit, schedule=SCHEDULE, keep=KEEP)
+        for cluster in view.all(Cluster) if old is None else ():
+            plan = replace(plan, ancestors=cluster.backup_lineage)
         plan = replace(
             plan,
             kit=asked.kit,
@@ -90,7 +102,7 @@ class Plans:
     async def _try(self, view: View, plan: BackupPlan) -> AsyncGenerator[str, None]:
         """Create the repository, and make sure that all nodes reach the same one."""
         cluster_id, address = cluster_id_of(view), plan.kit.repository.address
-        repository, first = RemoteRepository(self._asks, plan, cluster_id), ""
+        repository, first = RemoteRepository(self._asks, plan, view), ""
         for node in sorted(view.all(Node), key=lambda node: node.id != self._own_id):
             name = nodes.name_of(node)
             if not nodes.is_ready(view, node.id):
@@ -110,6 +122,11 @@ class Plans:
                 )
             if first and result.repository_id != first:
                 raise Conflict(f"{name} has another repository at {address} than the leader")
+            if not first and not found and any(one.made_at for one in view.all(BackupStatus)):
+                yield (
+                    f"warning: all earlier versions are gone from {address}, so the backups start "
+                    "anew; if it is a directory, check that it is mounted"
+                )
             first = result.repository_id
             for note in result.notes:
                 yield f"warning: {name}: {note}"
@@ -117,7 +134,8 @@ class Plans:
             raise Conflict("no node is ready; see: shoal why")
 
 
-def _check_not_recovering(plan: BackupPlan) -> None:
+def _check_changeable(plan: BackupPlan) -> None:
+    check_no_drill(plan)
     if plan.is_recovering:
         raise Conflict("the cluster is still being restored; see: shoal why")
 

@@ -30,7 +30,7 @@ from common.protocol.local_volumes import SET_ASIDE
 from manager.api.nodes import Nodes
 from manager.backups import recovery_nodes, recovery_report, recovery_volumes
 from manager.backups.recovery_volumes import Versions, listed, lost_home
-from manager.backups.repository import RemoteRepository, cluster_id_of, plan_of
+from manager.backups.repository import RemoteRepository, plan_of
 from manager.backups.versions import LATEST
 from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.local_volumes.move_plan import source_of
@@ -148,7 +148,7 @@ class ClusterRecovery:
     async def _restore_volumes(self, reader: str, wanted: Versions) -> None:
         view = self._store.view()
         plan, recovery = recovery_of(view)
-        repository = RemoteRepository(self._asks, plan, cluster_id_of(view))
+        repository = RemoteRepository(self._asks, plan, view)
         snapshots = await repository.snapshots(reader)
         view = self._store.view()
         by_node: dict[str, list[dict[str, Snapshot]]] = {}

@@ -16,19 +16,24 @@ from manager.store.watch import Kinds
 class HeldDuringRecovery:
     """A loop that observes as `loop` does, but writes nothing while the cluster is recovering."""
 
-    def __init__(self, loop: Loop) -> None:
+    def __init__(self, loop: Loop, *, in_drills: bool = False) -> None:
+        """With `in_drills`, it never acts in a drill."""
+        self._in_drills = in_drills
         self._loop = loop
         self._is_held = False
         own: Kinds | None = getattr(loop, "kinds", None)
         self.kinds = own and own | {BackupPlan}
 
+    def _holds(self, plan: BackupPlan) -> bool:
+        return plan.is_recovering or (self._in_drills and plan.is_drill)
+
     def restore(self, view: View) -> Iterable[None]:
-        self._is_held = any(plan.is_recovering for plan in view.all(BackupPlan))
+        self._is_held = any(map(self._holds, view.all(BackupPlan)))
         return self._loop.restore(view)
 
     def observe(self, event: Event) -> None:
         if type(plan := event.object) is BackupPlan:
-            self._is_held = plan.is_recovering and event.action != "remove"
+            self._is_held = self._holds(plan) and event.action != "remove"
         else:
             self._loop.observe(event)
 

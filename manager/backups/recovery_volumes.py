@@ -93,10 +93,13 @@ def choose_state(snapshots: Sequence[Snapshot], wanted: Versions) -> Snapshot:
     began = {one.plan_id: one.made_at for one in reversed(own)}
     rivals = [s for s in own if began[s.plan_id] < began[newest.plan_id] < s.made_at]
     if rivals and not _is_exact(version):
+        original, copy = version_of(rivals[-1].made_at), version_of(newest.made_at)
+        if original == copy:  # both have the same schedule
+            original, copy = rivals[-1].id[:8], newest.id[:8]
         raise Conflict(
             "a restored copy of the cluster, as in a drill, has made backups beside the original. "
-            f"For the original, add: {OPTION} {CLUSTER}={version_of(rivals[-1].made_at)}; for the "
-            f"copy: {OPTION} {CLUSTER}={version_of(newest.made_at)}"
+            f"For the original, add: {OPTION} {CLUSTER}={original}; for the "
+            f"copy: {OPTION} {CLUSTER}={copy}"
         )
     return newest
 
@@ -204,6 +207,7 @@ def choose(
     # Later snapshots of other plans are those of a copy of the cluster, as in a drill.
     began = min(s.made_at for s in (state, *snapshots) if s.plan_id == state.plan_id)
     own = [s for s in snapshots if s.plan_id == state.plan_id or s.made_at < began]
+    own = [one for one in own if not versions.is_stray(plan, one)]
     check_wanted(snapshots, wanted)
     newest = {one.name: one.made_at for one in sorted(own, key=lambda one: one.made_at)}
     left = [

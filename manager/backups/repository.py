@@ -1,15 +1,30 @@
 """Has nodes work on the repository of the backups."""
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any
+
+from msgspec.structs import replace
 
 from common.errors import Conflict, ShoalError
 from common.model.backups import BackupPlan, Snapshot
 from common.model.cluster import Cluster
-from common.protocol.backups import LIST, BackupResult, BackupTask
+from common.protocol.backups import DAMAGED, LIST, LOCKED, BackupResult, BackupTask
 from common.protocol.local_volumes import BACKUPS, VolumeReply, VolumeRequest
+from common.releases import is_older
+from manager.backups.versions import is_stray
 from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.store.view import View
+
+VERIFIED_BACKUPS = "0.5.0"  # first release that knows `BackupTask.has_new_managers` and `verify`
+
+
+class TaskFailed(Conflict):
+    """`failure` is that of a `BackupResult`."""
+
+    def __init__(self, failure: str, text: str) -> None:
+        super().__init__(text)
+        self.failure = failure
+        self.is_lasting = failure != LOCKED
 
 
 def plan_of(view: View) -> BackupPlan | None:
@@ -23,6 +38,18 @@ def needed_plan(view: View) -> BackupPlan:
     return plan
 
 
+def check_no_drill(plan: BackupPlan) -> None:
+    if plan.is_drill:
+        raise Conflict(
+            "this cluster is a drill, which only reads the backups; for a cluster that stays, "
+            "restore on empty machines without --drill"
+        )
+
+
+def has_new_managers(view: View) -> bool:
+    return not any(is_older(cluster.release, VERIFIED_BACKUPS) for cluster in view.all(Cluster))
+
+
 def cluster_id_of(view: View) -> str:
     return next((cluster.id for cluster in view.all(Cluster)), "")
 
@@ -30,10 +57,18 @@ def cluster_id_of(view: View) -> str:
 class RemoteRepository:
     """The methods raise Conflict if the task fails, and Unavailable if the node does not answer."""
 
-    def __init__(self, asks: VolumeRequests, plan: BackupPlan, cluster_id: str) -> None:
+    def __init__(
+        self,
+        asks: VolumeRequests,
+        plan: BackupPlan,
+        view: View,
+        on_damage: Callable[[], Awaitable[None]] | None = None,
+    ) -> None:
         self._asks = asks
         self.plan = plan
-        self._cluster_id = cluster_id
+        self._cluster_id = cluster_id_of(view)
+        self._has_new_managers = has_new_managers(view)
+        self._on_damage = on_damage
 
     async def do(
         self,
@@ -48,16 +83,22 @@ class RemoteRepository:
             repository=self.plan.kit.repository,
             cluster_id=self._cluster_id,
             plan_id=self.plan.id,
+            has_new_managers=self._has_new_managers,
             **fields,
         )
         request = VolumeRequest(request_id="", action=BACKUPS, backup=task)
         reply = await self._asks.ask(node_id, request, progress)
         if reply.backup is None:
             raise ShoalError(f"node {node_id} has sent no result")
+        if reply.backup.failure == DAMAGED and self._on_damage is not None:
+            await self._on_damage()
+        if reply.backup.failure:
+            raise TaskFailed(reply.backup.failure, reply.backup.error)
         return reply.backup
 
     async def snapshots(self, node_id: str) -> list[Snapshot]:
         """Return the snapshots of this cluster, the newest first."""
         found = (await self.do(node_id, LIST)).snapshots
         own = (one for one in found if one.cluster_id == self._cluster_id)
+        own = (replace(one, is_foreign=is_stray(self.plan, one)) for one in own)
         return sorted(own, key=lambda one: (one.made_at, one.name), reverse=True)

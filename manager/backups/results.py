@@ -1,7 +1,6 @@
 """Stores the results of backups and checks. Does no I/O."""
 
 import datetime as dt
-import re
 from collections.abc import Iterable
 
 from msgspec.structs import replace
@@ -11,18 +10,18 @@ from common.model.backups import (
     REPOSITORY,
     BackupPlan,
     BackupStatus,
-    version_of,
+    DataLoss,
+    VolumeAge,
 )
-from manager.backups import coverage, retention
-from manager.store.view import Tx
+from manager.backups import coverage
+from manager.store.view import Tx, View
 
 ERROR_MAX = 2000  # characters
-SHRUNK_MIN = 1_000_000  # a volume with fewer bytes may shrink without a warning
-_SHRUNK = re.compile(r"it has shrunk from ([\d,]+) [^;]+; the last large version is ([^;]+)")
+_DAMAGED = "some of its data is damaged, so new versions count only if they can be read back"
 
 
-def _status(tx: Tx, name: str) -> BackupStatus:
-    return tx.get(BackupStatus, name) or BackupStatus(id=name)
+def _status(view: View, name: str) -> BackupStatus:
+    return view.get(BackupStatus, name) or BackupStatus(id=name)
 
 
 def _put(tx: Tx, plan: BackupPlan, status: BackupStatus) -> None:
@@ -38,30 +37,38 @@ def made(
     size: int,
     warning: str,
     *,
-    is_scheduled: bool = False,
+    age: VolumeAge | None = None,
+    loss: DataLoss | None = None,
 ) -> str:
-    """Store a good backup, and return its warning.
-
-    Nobody watches a scheduled backup, so it keeps the warning about a volume that is still small.
-    """
-    old = _status(tx, name)
-    if old.made_at and old.size >= SHRUNK_MIN and 0 < size < old.size / 10 and name != CLUSTER:
-        warning = (
-            f"it has shrunk from {old.size:,} to {size:,} bytes; the last large version is "
-            f"{version_of(old.made_at)}"
-        )
-    elif is_scheduled and (shrunk := _SHRUNK.match(old.warning)):
-        is_small = size < int(shrunk[1].replace(",", "")) / 10
-        if is_small and shrunk[2] > version_of(at - retention.BEFORE_LOSS):
-            warning = "; ".join(filter(None, (shrunk[0], warning)))
-    status = replace(old, made_at=at, size=size, warning=warning[:ERROR_MAX])
-    _put(tx, plan, replace(status, failed_at=None, error=""))
+    """Store a good backup, and return its warning."""
+    warning = "; ".join(filter(None, (loss.text if loss else "", warning)))
+    status = replace(_status(tx, name), made_at=at, size=size, warning=warning[:ERROR_MAX])
+    status = replace(status, age=age or VolumeAge(), loss=loss)
+    _put(tx, plan, replace(status, failed_at=None, error="", waits_for_schedule=False))
     return warning
 
 
-def failed(tx: Tx, plan: BackupPlan, names: Iterable[str], now: dt.datetime, error: str) -> None:
+def failed(
+    tx: Tx,
+    plan: BackupPlan,
+    names: Iterable[str],
+    now: dt.datetime,
+    error: str,
+    *,
+    waits: bool = False,
+) -> None:
     for name in names:
-        _put(tx, plan, replace(_status(tx, name), failed_at=now, error=error[:ERROR_MAX]))
+        status = replace(_status(tx, name), failed_at=now, error=error[:ERROR_MAX])
+        _put(tx, plan, replace(status, waits_for_schedule=waits))
+
+
+def note_damage(tx: Tx, plan: BackupPlan, now: dt.datetime) -> None:
+    if not (status := _status(tx, REPOSITORY)).is_damaged:
+        _put(tx, plan, replace(status, is_damaged=True, check_failed_at=now, check_error=_DAMAGED))
+
+
+def is_damaged(view: View) -> bool:
+    return _status(view, REPOSITORY).is_damaged
 
 
 def checked(
@@ -72,6 +79,7 @@ def checked(
         if not error:
             result = result[:ERROR_MAX]
             status = replace(status, check_failed_at=None, checked_at=now, check_result=result)
+            status = replace(status, is_damaged=False)
         _put(tx, plan, status)
 
 

@@ -9,11 +9,12 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 
 from common.errors import Invalid
-from common.model.backups import KEEP, BackupPlan, Snapshot
+from common.model.backups import KEEP, BackupPlan, BackupStatus, Snapshot
 from manager.backups.versions import is_stray
 
 RECENT = dt.timedelta(hours=24)  # all versions of this time before the newest one are kept
 BEFORE_LOSS = dt.timedelta(days=30)  # for the last version before a volume has lost its data
+QUIET = dt.timedelta(days=35)  # a cluster that has made no version for so long counts as gone
 COUNT_MAX = 1000
 _PERIODS = {"h": "%Y%j%H", "d": "%Y%j", "w": "%G%V", "m": "%Y%m", "y": "%Y"}
 
@@ -32,14 +33,20 @@ def parse(text: str) -> dict[str, int]:
     return counts
 
 
-def expired(plan: BackupPlan, snapshots: Iterable[Snapshot]) -> list[Snapshot]:
-    """Return the snapshots that `plan` does not keep. Those of another cluster displace none."""
-    series: dict[tuple[str, bool], list[Snapshot]] = {}
-    for one in sorted(snapshots, key=lambda one: one.made_at, reverse=True):
-        series.setdefault((one.name, is_stray(plan, one)), []).append(one)
+def expired(
+    plan: BackupPlan, snapshots: Iterable[Snapshot], statuses: Iterable[BackupStatus] = ()
+) -> list[Snapshot]:
+    """Return the snapshots that `plan` does not keep, and that no other cluster counts on."""
+    series: dict[str, list[Snapshot]] = {}
+    snapshots = sorted(snapshots, key=lambda one: one.made_at, reverse=True)
+    for one in snapshots:
+        if not is_stray(plan, one):
+            series.setdefault(one.name, []).append(one)
     counts = parse(plan.keep)
     found: list[Snapshot] = []
     around_loss = {_pause(one) for versions in series.values() for one in _around_loss(versions)}
+    last_good = {(one.id, one.loss.last_good) for one in statuses if one.loss is not None}
+    around_loss |= {_pause(one) for one in snapshots if (one.name, one.made_at) in last_good}
     for versions in series.values():
         kept = {one.id for one in versions if versions[0].made_at - one.made_at < RECENT}
         # Empty versions must not push out the last one with data.
@@ -51,12 +58,25 @@ def expired(plan: BackupPlan, snapshots: Iterable[Snapshot]) -> list[Snapshot]:
                 newest.setdefault(one.made_at.astimezone(dt.UTC).strftime(_PERIODS[unit]), one.id)
             kept |= set([*newest.values()][:count])
         found += (one for one in versions if one.id not in kept)
-    return found
+    owned = _owned_plans(plan, snapshots)
+    return [one for one in found if one.plan_id in owned]
+
+
+def _owned_plans(plan: BackupPlan, snapshots: Sequence[Snapshot]) -> set[str]:
+    """Return the ids of the plans whose versions this cluster may delete.
+
+    A restored cluster cannot know at once whether it is a copy, and the original still runs.
+    """
+    foreign = [one for one in snapshots if is_stray(plan, one)]
+    now = max((one.made_at for one in snapshots if one.plan_id == plan.id), default=plan.created_at)
+    if now - max([plan.created_at, *(one.made_at for one in foreign)]) < QUIET:
+        return {plan.id}
+    return {one.plan_id for one in snapshots} - {one.plan_id for one in foreign}
 
 
 def _around_loss(versions: Sequence[Snapshot]) -> Iterator[Snapshot]:
     for new, old in itertools.pairwise(versions):
-        is_loss = new.key != old.key or new.size < old.size / 2
+        is_loss = new.key != old.key or new.size < old.size * 2 / 3
         if is_loss and versions[0].made_at - new.made_at < BEFORE_LOSS:
             yield from (old, new)  # only `new` shows the loss and its time to later calls
 

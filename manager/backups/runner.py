@@ -14,9 +14,9 @@ from common.errors import Conflict, Invalid, Unavailable, describe
 from common.model.backups import CLUSTER, REPOSITORY, BackupPlan, BackupStatus, Snapshot
 from common.model.base import ZERO_TIME
 from common.model.caller import acting_as, restricted_caller
-from manager.backups import coverage, schedule, steps
+from manager.backups import coverage, results, schedule, steps
 from manager.backups.coverage import Target
-from manager.backups.repository import RemoteRepository, cluster_id_of, needed_plan, plan_of
+from manager.backups.repository import RemoteRepository, check_no_drill, needed_plan, plan_of
 from manager.backups.steps import Before, Say, Steps
 from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.local_volumes.change_log import ChangeLog
@@ -63,7 +63,7 @@ class Backups:
 
     def _due(self, view: View) -> Iterator[tuple[tuple[str, str], Step]]:
         plan, now = plan_of(view), self._clock.now()
-        if plan is None or plan.is_recovering:
+        if plan is None or plan.is_recovering or plan.is_drill:
             return
         do, at, found = self._steps(view, plan), self._new_version(), coverage.targets(view)
         groups = [group for group in coverage.groups(found) if not steps.moving(group, view)]
@@ -97,7 +97,7 @@ class Backups:
         return Steps(
             store=self._store,
             clock=self._clock,
-            repository=RemoteRepository(self._asks, plan, cluster_id_of(view)),
+            repository=self._repository(view, plan),
             turn=self._turn,
             saving=self._saving,
             own_id=self._own_id,
@@ -111,6 +111,7 @@ class Backups:
         self, names: Sequence[str], may_be_empty: Sequence[str] = ()
     ) -> AsyncGenerator[Progress, None]:
         """Return the progress of a backup. Raises Conflict, Invalid and NotFound."""
+        check_no_drill(needed_plan(self._store.view()))
         groups, with_cluster = self._meant(names)
         for unknown in sorted({*may_be_empty} - {one.name for group in groups for one in group}):
             raise Invalid(f"--allow-empty {unknown[:80]}: this backup has no such volume")
@@ -160,7 +161,16 @@ class Backups:
         """Raises Conflict if backups are not enabled."""
         with acting_as(None):  # others see a plan without its credentials
             view = self._store.view()
-        return RemoteRepository(self._asks, needed_plan(view), cluster_id_of(view))
+        return self._repository(view, needed_plan(view))
+
+    def _repository(self, view: View, plan: BackupPlan) -> RemoteRepository:
+        async def on_damage() -> None:
+            with acting_as(None):
+                await self._store.update(
+                    lambda tx: results.note_damage(tx, plan, self._clock.now())
+                )
+
+        return RemoteRepository(self._asks, plan, view, on_damage)
 
     def _meant(self, names: Sequence[str]) -> tuple[list[list[Target]], bool]:
         """Return the groups of volumes that `names` mean, and whether they mean the cluster."""

@@ -13,11 +13,13 @@ from manager.specs import cron
 FIRST = dt.timedelta(minutes=10)  # a new volume waits this long: its database is being set up
 RETRY_MIN, RETRY_MAX = dt.timedelta(minutes=2), dt.timedelta(hours=2)
 HOUR, DAY = dt.timedelta(hours=1), dt.timedelta(days=1)
-_NEVER = dt.datetime(9000, 1, 1, tzinfo=dt.UTC)
+SUBSETS = 8  # so many weekly checks together read all data
+LATE = dt.timedelta(hours=2)  # a backup may take this long before it counts as missing
+NEVER = dt.datetime(9000, 1, 1, tzinfo=dt.UTC)
 
 
 def next_after(plan: BackupPlan, moment: dt.datetime) -> dt.datetime:
-    return cron.parse(plan.schedule).after(moment) or _NEVER
+    return cron.parse(plan.schedule).after(moment) or NEVER
 
 
 def is_ahead(moment: dt.datetime | None, now: dt.datetime) -> bool:
@@ -49,6 +51,8 @@ def attempt_at(plan: BackupPlan, status: BackupStatus | None, since: dt.datetime
     due = due_at(plan, status, since)
     if status is None or status.failed_at is None:
         return due
+    if status.waits_for_schedule:
+        return next_after(plan, status.failed_at)
     delay = min(max(abs(status.failed_at - due), RETRY_MIN), RETRY_MAX)
     return min(status.failed_at + delay, next_after(plan, status.failed_at))
 
@@ -56,7 +60,7 @@ def attempt_at(plan: BackupPlan, status: BackupStatus | None, since: dt.datetime
 def check_at(plan: BackupPlan, status: BackupStatus | None) -> dt.datetime:
     """Return when the next check is due: weekly, and with a backup, as that is a quiet time."""
     if status is None or status.made_at is None:
-        return _NEVER
+        return NEVER
     if status.check_failed_at is not None:
         earliest = status.check_failed_at + 12 * HOUR
     elif status.checked_at is not None:
@@ -65,6 +69,11 @@ def check_at(plan: BackupPlan, status: BackupStatus | None) -> dt.datetime:
         earliest = status.created_at + HOUR
     earliest = max(earliest, plan.created_at)
     return min(next_after(plan, earliest), earliest + DAY)
+
+
+def data_subset(now: dt.datetime) -> str:
+    """Return the part of the repository's data that this week's check reads."""
+    return f"{now.toordinal() // 7 % SUBSETS + 1}/{SUBSETS}"
 
 
 def _whole(moment: dt.datetime) -> dt.datetime:

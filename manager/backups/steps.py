@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import datetime as dt
 import logging
-from collections.abc import Callable, Collection, Coroutine, MutableMapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Mapping, MutableMapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -20,17 +20,18 @@ from common.model.backups import (
     BackupPlan,
     BackupStatus,
     Snapshot,
+    VolumeAge,
     version_of,
 )
-from common.model.node import Node
+from common.model.node import Node, Role
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.protocol import backups as actions
 from common.protocol.backups import BackupResult, TaskVolume
 from common.protocol.local_volumes import VolumeReply
-from manager.backups import coverage, results, retention, schedule, versions
+from manager.backups import coverage, losses, results, retention, schedule, versions
 from manager.backups.coverage import Target
-from manager.backups.repository import RemoteRepository
+from manager.backups.repository import VERIFIED_BACKUPS, RemoteRepository, TaskFailed
 from manager.local_volumes.prepared import Progress
 from manager.specs import extensions
 from manager.specs.node_release import REPOSITORY_BACKUPS, check_release
@@ -102,6 +103,7 @@ class Steps:
         self, group: Sequence[Target], at: dt.datetime, may_be_empty: Collection[str]
     ) -> list[str]:
         node = self._home(group)
+        earlier = await self._earlier_results(node, group)
         for service in coverage.writers_of(group):
             wishes = extensions.parse_stored(service.spec)
             # If the service has a job of its own, a second dump could spoil the one that it reads.
@@ -120,36 +122,64 @@ class Steps:
                 is_free = target.name in may_be_empty or not status.size
                 volume = TaskVolume(name=target.name, stack=target.stack, key=target.record.key)
                 volumes.append(replace(volume, may_be_empty=is_free))
+            if self._is_scheduled and any(one.error for one in earlier.values()):
+                await self._do(node.id, actions.OPEN)  # retries must not pause a service in vain
             self._tell(f"backing up {_names(group)} on {nodes.name_of(node)}")
-            result = await self._do(
+            result = await self._write(
                 node.id,
                 actions.SAVE,
                 made_at=at,
                 volumes=tuple(volumes),
                 pause_s=coverage.pause_s(group),
             )
-            await self._note(result)
+            await self._note(result, earlier)
         for name, reason in result.refused.items():
-            await self._failed([name], reason)
+            await self._failed([name], reason, waits=result.paused_s > 0)
         return [f"{name}: {reason}" for name, reason in result.refused.items()]
+
+    async def _earlier_results(
+        self, node: Node, group: Sequence[Target]
+    ) -> dict[str, BackupStatus]:
+        """Return the status of each volume. Only the repository remembers a removed namesake."""
+        view = self._store.view()
+        found = {t.name: view.get(BackupStatus, t.name) or BackupStatus(id=t.name) for t in group}
+        new = {t.name for t in group if t.record.created_at > self._plan.created_at}
+        if any(found[name].made_at is None for name in new):
+            for one in await self._repository.snapshots(node.id):
+                if one.name in new and found[one.name].made_at is None and not one.is_foreign:
+                    found[one.name] = replace(found[one.name], made_at=one.made_at, size=one.size)
+        return found
+
+    async def _write(self, node_id: str, action: str, **fields: Any) -> BackupResult:
+        """Make new versions. In a damaged repository, they have to be read back."""
+        if verify := results.is_damaged(view := self._store.view()):
+            self._tell("warning: the repository is damaged, so the new version is read back")
+        result = await self._do(node_id, action, verify=verify, **fields)
+        if verify and (node := view.get(Node, node_id)) is not None:
+            check_release(node, VERIFIED_BACKUPS)
+        return result
 
     async def save_cluster(self, at: dt.datetime) -> list[str]:
         async def work() -> list[str]:
             async with self._turn:
                 self._tell("backing up the cluster's state and images")
-                await self._note(await self._do(self._own_id, actions.SAVE_CLUSTER, made_at=at))
+                result = await self._write(self._own_id, actions.SAVE_CLUSTER, made_at=at)
+                await self._note(result, {})
             return []
 
         return await self._attempt(work(), [CLUSTER], lambda _: "", self._failed)
 
-    async def _note(self, result: BackupResult) -> None:
+    async def _note(self, result: BackupResult, earlier: Mapping[str, BackupStatus]) -> None:
         for one in result.snapshots:
+            old = earlier.get(one.name, BackupStatus(id=one.name))
+            age = result.ages.get(one.name, VolumeAge())
+            services = users.services_of(self._store.view(), one.name)
+            is_database = any(users.has_database_in(service, one.name) for service in services)
+            # Nobody watches a scheduled backup, so it keeps the warning about an earlier loss.
+            loss = losses.lasting_loss(old, one.size, one.made_at) if self._is_scheduled else None
+            loss = loss or losses.new_loss(old, one.size, age, is_database=is_database)
             made = partial(
-                results.made,
-                name=one.name,
-                at=one.made_at,
-                size=one.size,
-                is_scheduled=self._is_scheduled,
+                results.made, name=one.name, at=one.made_at, size=one.size, age=age, loss=loss
             )
             warning = "; ".join(result.notes)
             if warning := await self._store.update(partial(made, plan=self._plan, warning=warning)):
@@ -163,7 +193,17 @@ class Steps:
             )
 
     async def remove_expired(self, at: dt.datetime) -> list[str]:
-        return await self._attempt(self._remove(at), [REPOSITORY], restoring, self._failed)
+        async def work() -> list[str]:
+            try:
+                return await self._remove(at)
+            except TaskFailed as error:
+                if error.failure != actions.LOCKED:
+                    raise
+                await self._failed([REPOSITORY], str(error))
+                self._tell(f"warning: expired versions are removed later: {error}")
+                return []
+
+        return await self._attempt(work(), [REPOSITORY], restoring, self._failed)
 
     async def _remove(self, at: dt.datetime) -> list[str]:
         async with self._turn:
@@ -171,7 +211,8 @@ class Steps:
             found = await self._repository.snapshots(self._own_id)
             # The user may have chosen to keep more while this step was waiting.
             plan = self._store.view().get(BackupPlan, self._plan.id) or self._plan
-            ids = [one.id for one in retention.expired(plan, found)]
+            statuses = self._store.view().all(BackupStatus)
+            ids = [one.id for one in retention.expired(plan, found, statuses)]
             for start in range(0, len(ids) or 1, FORGET_MAX):
                 some = tuple(ids[start : start + FORGET_MAX])
                 await self._do(self._own_id, actions.FORGET, snapshot_ids=some)
@@ -186,6 +227,12 @@ class Steps:
 
         if warning := await self._store.update(write):
             self._tell(f"warning: {warning}")
+        covered = {CLUSTER, *(target.name for target in coverage.targets(self._store.view()))}
+        if gone := sorted({one.name for one in found if not one.is_foreign} - covered):
+            self._tell(
+                f"note: {', '.join(gone[:20])}: no longer backed up, so the last versions never "
+                "expire; `restic forget ID` removes one that `shoal backup ls NAME` shows"
+            )
         return []
 
     # Checks
@@ -200,8 +247,14 @@ class Steps:
         async with self._turn:
             self._tell(f"checking {_names(group)} on {nodes.name_of(node)}")
             volumes = await self._newest(node.id, names)
-            tasks, notes = trials(self._store.view(), group)
-            result = await self._do(node.id, actions.CHECK, volumes=volumes, task_ids=tasks)
+            tasks, unstarted, notes = trials(self._store.view(), group)
+            result = await self._do(
+                node.id,
+                actions.CHECK,
+                volumes=volumes,
+                task_ids=tasks,
+                unstarted_task_ids=unstarted,
+            )
         await self._passed(names, volumes, (*result.notes, *notes))
         return []
 
@@ -220,7 +273,9 @@ class Steps:
         async def work() -> list[str]:
             async with self._turn:
                 self._tell("checking the repository")
-                result = await self._do(self._own_id, actions.CHECK_REPOSITORY)
+                is_routine = self._is_scheduled and not results.is_damaged(self._store.view())
+                subset = schedule.data_subset(self._clock.now()) if is_routine else "1/1"
+                result = await self._do(self._own_id, actions.CHECK_REPOSITORY, data_subset=subset)
             await self._passed([REPOSITORY], (), result.notes or ("no errors",))
             return []
 
@@ -234,12 +289,12 @@ class Steps:
     async def _passed(
         self, names: Sequence[str], volumes: Sequence[TaskVolume], notes: Sequence[str]
     ) -> None:
-        read = {f"restored version {version_of(v.snapshot.made_at)}" for v in volumes if v.snapshot}
+        read = {f"checked version {version_of(v.snapshot.made_at)}" for v in volumes if v.snapshot}
         result, now = "; ".join((*read, *notes)), self._clock.now()
         await self._store.update(lambda tx: results.checked(tx, self._plan, names, now, result, ""))
         self._tell(result)
 
-    async def _check_failed(self, names: Sequence[str], error: str) -> None:
+    async def _check_failed(self, names: Sequence[str], error: str, _waits: bool) -> None:
         now = self._clock.now()
         await self._store.update(lambda tx: results.checked(tx, self._plan, names, now, "", error))
 
@@ -250,7 +305,7 @@ class Steps:
         work: Coroutine[Any, Any, list[str]],
         names: Sequence[str],
         hindrance: Callable[[View], str],
-        note_failure: Callable[[Sequence[str], str], Coroutine[Any, Any, None]],
+        note_failure: Callable[[Sequence[str], str, bool], Coroutine[Any, Any, None]],
     ) -> list[str]:
         """Do `work`, unless `hindrance` returns a reason before it has ended."""
         try:
@@ -262,7 +317,7 @@ class Steps:
             text = self._with_names(describe(error))
             trace = not isinstance(error, ShoalError)
             log.warning("backups of %s: %s", ", ".join(names), text, exc_info=trace)
-            await note_failure(names, text)
+            await note_failure(names, text, isinstance(error, TaskFailed) and error.is_lasting)
             return [f"{', '.join(names)}: {text}"]
 
     async def _hindered(self, hindrance: Callable[[View], str]) -> list[str]:
@@ -274,9 +329,11 @@ class Steps:
                 await watcher.wait()
         raise Stopped(f"stopped for {reason}")
 
-    async def _failed(self, names: Sequence[str], error: str) -> None:
+    async def _failed(self, names: Sequence[str], error: str, waits: bool = False) -> None:
         now = self._clock.now()
-        await self._store.update(lambda tx: results.failed(tx, self._plan, names, now, error))
+        await self._store.update(
+            lambda tx: results.failed(tx, self._plan, names, now, error, waits=waits)
+        )
 
     def _home(self, group: Sequence[Target]) -> Node:
         """Return the node that has the right files of `group` now. Raises Conflict."""
@@ -299,7 +356,23 @@ class Steps:
             if reply.copied_bytes:
                 self._say(Progress(copied=reply.copied_bytes))
 
+        try:
+            return await self._repository.do(node_id, action, progress, **fields)
+        except TaskFailed as error:
+            if error.failure != actions.LOCKED:
+                raise
+        await self._unlock()
+        await self._repository.do(node_id, actions.OPEN)  # before a service is paused again
         return await self._repository.do(node_id, action, progress, **fields)
+
+    async def _unlock(self) -> None:
+        """Have the nodes remove the locks that a crash has left. Each knows only its own."""
+        view = self._store.view()
+        homes = {target.record.home for target in coverage.targets(view)}
+        for node in view.find(Node):
+            if (node.id in homes or node.role is Role.MANAGER) and nodes.is_ready(view, node.id):
+                with contextlib.suppress(ShoalError):  # the next attempt reports the lock
+                    await self._repository.do(node.id, actions.UNLOCK)
 
     def _tell(self, text: str) -> None:
         self._say(Progress(step=text))
@@ -327,9 +400,11 @@ def restoring(view: View) -> str:
     return next((f"the restore of volume {c.volume}" for c in changes if c and c.swaps), "")
 
 
-def trials(view: View, group: Sequence[Target]) -> tuple[tuple[str, ...], list[str]]:
-    """Return the tasks of which a check starts copies, and a note for each other writer."""
-    tasks, notes = [], []
+def trials(
+    view: View, group: Sequence[Target]
+) -> tuple[tuple[str, ...], tuple[str, ...], list[str]]:
+    """Return the tasks of which a check starts copies, those that it only examines, and notes."""
+    tasks, notes, unstarted = [], [], list[str]()
     for service in coverage.writers_of(group):
         wishes, home = extensions.parse_stored(service.spec), group[0].record.home
         running = [
@@ -344,11 +419,12 @@ def trials(view: View, group: Sequence[Target]) -> tuple[tuple[str, ...], list[s
             notes.append(f"{service.spec.name} was not started, as its label says")
         elif wishes.depends_on and wishes.backup_check != "start":
             notes.append(f"{service.spec.name} was not started, as it needs other services")
+            unstarted += running[:1]
         elif not running:
             notes.append(f"{service.spec.name} was not started, as it has no running task to copy")
         else:
             tasks.append(running[0])
-    return tuple(tasks), notes
+    return tuple(tasks), tuple(unstarted), notes
 
 
 def _names(group: Sequence[Target]) -> str:
@@ -368,8 +444,14 @@ def _ahead(snapshots: Sequence[Snapshot], now: dt.datetime) -> str:
 def _strays(plan: BackupPlan, snapshots: Sequence[Snapshot], now: dt.datetime) -> str:
     for one in snapshots:
         if versions.is_stray(plan, one) and now - one.made_at < retention.RECENT:
+            who, where = "a restored copy of this cluster", "there"
+            parent = plan.recovery.snapshot.plan_id if plan.recovery else ""
+            if one.plan_id in (parent, *plan.ancestors):
+                who, where = "the cluster from which this one was restored still runs, and", "here"
+            elif plan.recovery is not None:
+                who, where = "another restored cluster", "on the one that is a drill"
             return (
-                f"a restored copy of this cluster has made version {version_of(one.made_at)}, and "
-                "`node add --restore` would take its data; run there: shoal backup disable"
+                f"{who} has made version {version_of(one.made_at)}, so `node add --restore` "
+                f"could take the copy's data; run {where}: shoal backup disable"
             )
     return ""

@@ -13,8 +13,10 @@ NEW_VOLUME = dt.timedelta(days=7)  # for so long, "latest" may mean the volume t
 
 
 def is_stray(plan: BackupPlan, snapshot: Snapshot) -> bool:
-    """Whether a restored copy of this cluster, as in a drill, has made `snapshot`."""
-    return snapshot.plan_id != plan.id and snapshot.made_at > plan.created_at
+    """Whether the cluster of `plan` does not descend from `snapshot`, as from that of a drill."""
+    ancestors = plan.ancestors or {"": plan.created_at}
+    until = ancestors.get(snapshot.plan_id, ancestors[""])
+    return snapshot.plan_id != plan.id and snapshot.made_at > until
 
 
 def choose(
@@ -35,7 +37,8 @@ def choose(
     else:
         start = "" if wanted.lower() == LATEST else wanted.upper()
         fitting = [s for s in own if version_of(s.made_at).startswith(start)]
-        fitting = [one for one in fitting if not is_stray(plan, one)]
+        exact = [one for one in fitting if version_of(one.made_at) == start]
+        fitting = [one for one in fitting if not is_stray(plan, one)] or exact
     if not fitting:
         raise NotFound(f"{', '.join(sorted(names))} has no version {version[:80]!r}; {listing}")
     runs: dict[object, dict[str, Snapshot]] = {}
@@ -73,6 +76,7 @@ def check_same_volume(snapshots: Sequence[Snapshot], found: Mapping[str, Snapsho
 
     Who restores a volume that was removed and created again probably wants the earlier one.
     """
+    snapshots = [one for one in snapshots if not one.is_foreign]
     for name, one in found.items():
         earlier = [s for s in snapshots if s.name == name and s.key != one.key]
         last = max(earlier, key=lambda s: s.made_at, default=None)

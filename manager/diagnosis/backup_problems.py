@@ -14,7 +14,6 @@ from manager.diagnosis.problems import Problem
 from manager.specs.local_volumes import names_of
 from manager.store.view import View
 
-LATE = dt.timedelta(hours=2)  # a backup may take this long before it counts as missing
 CHECK_LATE = dt.timedelta(days=1)
 
 
@@ -33,6 +32,8 @@ def backup_problems(view: View, now: dt.datetime) -> Iterator[Problem]:
             + command("node", "add", "--new-cluster", "--restore", "KIT")
             + " …",
         )
+        return
+    if plan.is_drill:
         return
     found = coverage.targets(view)
     since = {target.name: target.record.created_at for target in found}
@@ -77,7 +78,7 @@ def _problems(
             reasons=(status.error, last),
             remedy="correct that, and run: " + run,
         )
-    elif now > due + LATE and status.id != REPOSITORY:
+    elif now > due + schedule.LATE and status.id != REPOSITORY:
         yield problem(
             severity="error",
             text="the backup is overdue",
@@ -88,7 +89,9 @@ def _problems(
     if status.warning:
         yield problem(
             severity="warning",
-            text="the last backup needs attention",
+            text="the volume may have lost its data"
+            if status.loss
+            else "the last backup needs attention",
             since=made_at,
             reasons=(status.warning,),
             remedy="if that is intended or corrected, run: " + run,

@@ -8,13 +8,17 @@ from common.model.service import ServiceSpec
 _VALUES = {"on": False, "true": False, "off": True, "false": True}
 
 
-def _value(mount: Mount) -> str:
+def _value(mount: Mount, default: str = "on") -> str:
     labels = mount.volume_options.labels if mount.volume_options is not None else {}
-    return labels.get(BACKUP, "on").strip().lower()
+    return labels.get(BACKUP, default).strip().lower()
 
 
-def is_left_out(mount: Mount) -> bool:
-    return _VALUES.get(_value(mount), False)
+def is_off(value: str) -> bool:
+    return _VALUES.get(value.strip().lower(), False)
+
+
+def is_left_out(mount: Mount, default: str = "on") -> bool:
+    return is_off(_value(mount, default))
 
 
 def warnings(spec: ServiceSpec) -> list[str]:

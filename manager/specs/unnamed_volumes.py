@@ -4,9 +4,11 @@ Anonymous volumes, also those for an image's VOLUME, are removed with their task
 Compose gives them to the next container instead, so people who bring its files do not expect that.
 """
 
+import itertools
 import posixpath
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
+from pathlib import PurePosixPath
 from typing import NamedTuple
 
 from common.model import extension_labels, project_mounts
@@ -14,6 +16,7 @@ from common.model.mounts import Mount
 from common.model.remedy import OR, Words
 from common.model.service import Service, ServiceSpec
 from common.model.task import ContainerSpec, Task, TaskSpec
+from common.volumes import databases
 from manager.specs.local_volumes import ANYWHERE
 from manager.store.view import View
 
@@ -36,7 +39,7 @@ def worded(spec: ServiceSpec, found: Iterable[Loss]) -> list[str]:
 
 
 def of_tasks(spec: ServiceSpec, tasks: Sequence[Task]) -> list[Loss]:
-    return losses(spec, reported(tasks, image_of(spec.task_template)) or ())
+    return losses(spec, reported(tasks, image_of(spec.task_template)))
 
 
 def reported(tasks: Sequence[Task], image: str = "") -> tuple[str, ...] | None:
@@ -66,24 +69,56 @@ def is_concerned(spec: ServiceSpec) -> bool:
     )
 
 
-def losses(spec: ServiceSpec, declared: Iterable[str]) -> list[Loss]:
+def losses(spec: ServiceSpec, declared: Sequence[str] | None) -> list[Loss]:
     """Return what the tasks of `spec` lose, if their image has the VOLUME paths `declared`."""
     if not is_concerned(spec):
         return []
     container = spec.task_template.container_spec or ContainerSpec()
+    text, mounts = "loses the files in {} whenever its task is replaced", _mounts(container)
+    return [
+        Loss(text.format(path), reason, _remedy(spec, path, mounts))
+        for path, reason in lost_paths(container, declared).items()
+    ]
+
+
+def _mounts(container: ContainerSpec) -> dict[str, Mount]:
     mounts = {_clean(mount.target): mount for mount in container.mounts}
     for own in project_mounts.of(container):  # in the compose file, these are bind mounts
         if own.kind == "copy" or _clean(own.target) in mounts:
             mounts[_clean(own.target)] = Mount(
                 type="bind", source=own.source or ".", target=own.target, read_only=own.read_only
             )
-    found = []
-    for path in sorted({*mounts, *map(_clean, filter(None, declared))}):
+    return mounts
+
+
+def lost_paths(container: ContainerSpec, declared: Sequence[str] | None) -> dict[str, str]:
+    """Return each path whose files end with a task, and why. `declared` is None if unknown."""
+    found, mounts = {}, _mounts(container)
+    paths = set(map(_clean, filter(None, declared or ())))
+    if declared is not None and (path := _unmounted_data(container, {*mounts, *paths})):
+        found[path] = "its database has its data there, and no volume holds it"
+    if not any("--configsvr" in word for word in (*container.command, *container.args)):
+        paths.discard("/data/configdb")  # only MongoDB's config servers use it
+    for path in sorted({*mounts, *paths}):
         above = max((one for one in mounts if path.startswith(f"{one}/")), key=len, default="")
         if reason := _reason(path, mounts.get(path), mounts.get(above)):
-            text = f"loses the files in {path} whenever its task is replaced"
-            found.append(Loss(text, reason, _remedy(spec, path, mounts)))
+            found[path] = reason
     return found
+
+
+def _unmounted_data(container: ContainerSpec, volumes: Collection[str]) -> str:
+    """Return the data directory of a known database, if none of the paths `volumes` holds it."""
+    if (database := databases.served_by(container)) is None:
+        return ""
+    words = (*container.command, *container.args)
+    if ("--save", "") in itertools.pairwise(words) and "yes" not in words:  # Redis as a cache
+        return ""
+    if not databases.chosen_directory(container) and databases.possible_data_mounts(container):
+        return ""  # a configuration file may name one of them
+    possible = databases.data_directories(container, database)
+    if any(PurePosixPath(one).is_relative_to(path) for one in possible for path in volumes):
+        return ""
+    return min(possible, key=lambda one: ("bitnami" in one) != ("bitnami" in container.image))
 
 
 def _reason(path: str, own: Mount | None, above: Mount | None) -> str:

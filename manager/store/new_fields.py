@@ -58,6 +58,7 @@ NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
     Cluster: (
         NewField("backup_key", "0.2.0", "backups"),
         NewField("waits_for_homes", "0.3.0", "homes of volumes"),
+        NewField("backup_lineage", "0.5.0", "origins of backups"),
     ),
     VolumeHome: (NewField("volume", "0.3.0", "homes of volumes"),),
     VolumeRecord: (NewField("id", "0.4.0", "records of volumes"),),
@@ -68,7 +69,10 @@ NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
     Certificate: (NewField("id", "0.3.0", "certificates for routes"),),
     Alert: (NewField("id", "0.4.0", "alerts"),),
     Incident: (NewField("id", "0.5.0", "incidents"),),
-    BackupPlan: (NewField("id", "0.4.0", "backups in a repository"),),
+    BackupPlan: (
+        NewField("id", "0.4.0", "backups in a repository"),
+        NewField("recovery.is_drill", "0.5.0", "drills"),
+    ),
     BackupStatus: (NewField("id", "0.4.0", "backups in a repository"),),
     Deployment: (NewField("id", "0.4.0", "deployments of stacks"),),
     Stack: (NewField("inputs", "0.5.0", "variables of stacks"),),

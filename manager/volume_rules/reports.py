@@ -128,6 +128,7 @@ def _present(
     if copy.state is AWAY and was_away:
         copy = replace(copy, state=LEFT)
     copy = replace(copy, hostname=nodes.name_of(node), is_missing=False, stack=reported.stack)
+    copy = replace(copy, backup=reported.backup)
     record = replace(records.with_copy(record, copy), key=record.key or mark.key)
     if mark.latest > record.generation:
         record = replace(record, latest=max(record.latest, mark.latest))

@@ -158,10 +158,12 @@ async def _still_running(
         await client.close()
     if not (running := sorted(set(filter(None, found)))):
         return []
-    return [
-        f"managers of this cluster still run: {', '.join(running)}. Let this node join them, or "
-        "switch them off if they are not to go on"
-    ]
+    remedy = "Let this node join them, or switch them off if they are not to go on"
+    if backup.recovering is not None and backup.recovering.is_drill:
+        remedy = (
+            "A drill needs machines that cannot reach the original's: block 2377/tcp between them"
+        )
+    return [f"managers of this cluster still run: {', '.join(running)}. {remedy}"]
 
 
 async def _claims_to_manage(address: str, cluster_id: str) -> str:

@@ -1,12 +1,13 @@
 """Makes this node the only manager of the cluster whose backups a recovery kit opens."""
 
-from collections.abc import Awaitable, Callable
+import datetime as dt
+from collections.abc import Awaitable, Callable, Sequence
 
 from msgspec.structs import replace
 
 from common.errors import Conflict, Invalid, ShoalError, Unauthorized
 from common.model.backups import CLUSTER, BackupPlan, Kit, Recovery, Snapshot, version_of
-from manager.backups import recovery_volumes
+from manager.backups import recovery_volumes, schedule
 from manager.backups.recovery_volumes import Versions
 from manager.backups.versions import LATEST
 from node.membership import cluster_files
@@ -27,7 +28,9 @@ class KitRestore:
         restic: Restic,
         images: SharedStore,
         say: Callable[[str], Awaitable[None]],
+        is_drill: bool = False,
     ) -> None:
+        self._is_drill = is_drill
         self._swarm = swarm
         self._restic = restic
         self._images = images
@@ -58,7 +61,10 @@ class KitRestore:
             async with restored_cluster(self._restic, snapshot) as directory:
                 found = await cluster_files.read(directory, kit.state_key)
                 is_read = True
-                await self._continue(found, _recovering(found, kit, snapshot), asked, dry_run)
+                plan = _recovering(found, kit, snapshot, is_drill=self._is_drill)
+                if warning := age_warning(plan, snapshots, self._swarm.deps.clock.now()):
+                    await self._say(warning)
+                await self._continue(found, plan, asked, dry_run)
         except Unauthorized as error:
             if is_read:
                 raise
@@ -91,9 +97,25 @@ class KitRestore:
             await self._say("autolock is on: the new managers will need the cluster's unlock key")
 
 
-def _recovering(found: cluster_files.Contents, kit: Kit, snapshot: Snapshot) -> BackupPlan:
+def age_warning(plan: BackupPlan, snapshots: Sequence[Snapshot], now: dt.datetime) -> str:
+    """Return a warning if the schedule of `plan` should have made later `snapshots`, or ""."""
+    newest = max(one.made_at for one in snapshots)
+    if now - schedule.LATE < (due := schedule.next_after(plan, newest)):
+        return ""
+    return (
+        f"warning: the newest version is {version_of(newest)}, but another was due at "
+        f"{version_of(due)}; if the cluster still ran then, this may be the kit of an earlier "
+        "repository"
+    )
+
+
+def _recovering(
+    found: cluster_files.Contents, kit: Kit, snapshot: Snapshot, *, is_drill: bool
+) -> BackupPlan:
     """Return the plan for the restored cluster. The kit may have newer credentials than it."""
     for plan in found.backup.view.all(BackupPlan):
-        recovery = Recovery(snapshot=snapshot, notes=cluster_files.lack_notes(found.lacking))
+        recovery = Recovery(
+            snapshot=snapshot, notes=cluster_files.lack_notes(found.lacking), is_drill=is_drill
+        )
         return replace(plan, kit=kit, is_recovering=True, recovery=recovery)
     raise Invalid("the backup of the cluster has no settings for backups")

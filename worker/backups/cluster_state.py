@@ -33,7 +33,9 @@ async def save_cluster(restic: Restic, task: BackupTask, files: Files) -> Backup
     )
     async with scratch_directory(restic.host.engine, "cluster-") as directory:
         notes = await files.write(directory)
-        saved = await restic.save(directory, wanted)
+        saved = await restic.save(directory, wanted, verify=task.verify)
+    if task.verify:
+        await restic.finish([saved.id], may_mark=task.has_new_managers)
     return BackupResult(snapshots=(saved,), sent_bytes=restic.sent_bytes, notes=notes)
 
 

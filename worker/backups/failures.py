@@ -6,6 +6,7 @@ from typing import NamedTuple
 from common.errors import ShoalError
 
 _DETAIL_MAX = 400
+_STACK_FRAME = re.compile(r"^\S.*\n\t\S+\.(go|s):\d+.*$", re.MULTILINE)  # of a trace of Go
 
 
 class Cause(NamedTuple):
@@ -36,8 +37,12 @@ DAMAGED = Cause(
     "|nonce is invalid|(decrypting|decompressing) blob"
     "|does not match|not found in (index|repository)|is damaged|unexpected EOF|is too short"
     r"|Load\(<(data|index)/.*(no such file|does not exist)",
-    "the repository {} is damaged: try another version, and see `restic check` and the chapter "
-    "Troubleshooting of restic's manual",
+    "the repository {} is damaged: `restic check --read-data` names the files. Restore another "
+    "version. For new backups, repair it (see Damage in the guide to backups), or run `shoal "
+    "backup disable`, and enable them with another address",
+)
+UNDELETED = Cause(
+    "", "the repository {} has not deleted old versions: give its credentials the right to delete"
 )
 # The first that matches counts: restic asks "Is there a repository…" after most other errors.
 _CAUSES = (
@@ -48,7 +53,7 @@ _CAUSES = (
     ),
     Cause(
         "no space left|quota exceeded|exceeds? .*quota|minimum free (drive|disk)|storage ?full"
-        "|insufficient storage",
+        "|insufficient storage|storage cap exceeded",
         "the repository {} is full: give it more space, or keep fewer versions",
         is_final=True,
     ),
@@ -101,6 +106,7 @@ class ResticFailed(ShoalError):
 
 def cause_in(errors: str) -> tuple[Cause, str]:
     """Return the cause that restic's stderr shows, and the line that shows it."""
+    errors = _STACK_FRAME.sub("", errors)
     lines = [line.strip() for line in errors.splitlines() if line.strip()]
     for cause in _CAUSES:
         for line in lines:

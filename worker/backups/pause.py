@@ -32,6 +32,22 @@ class Disturbed(Conflict):
     """The volumes may have changed during the pause. Another attempt can succeed."""
 
 
+class PauseTooShort(ShoalError):
+    """`needed_s` is the estimate for a pause that was not begun."""
+
+    def __init__(self, limit_s: float, needed_s: float = 0.0) -> None:
+        result = "so the containers continued"
+        if needed_s:
+            result = f"as that takes about {needed_s:.1f}s. So nothing was paused"
+        longer_s = max(round(2 * needed_s or 3 * limit_s), 10)
+        super().__init__(
+            f"the files that change cannot be copied within the pause of {limit_s:g}s, {result}, "
+            "and no backup was made. Give the service a longer pause with the label "
+            f"shoal.backup.pause={longer_s}s, or let it write a dump into the volume with the "
+            "label shoal.backup.before, and set shoal.backup.pause=0s"
+        )
+
+
 def writers(engine: Engine, volumes: Sequence[str]) -> list[Container]:
     """Return the containers that can write to one of `volumes`, also those that do not run."""
     directories = [engine.volumes.root / name for name in volumes]
@@ -52,8 +68,8 @@ def writers(engine: Engine, volumes: Sequence[str]) -> list[Container]:
 async def while_paused(engine: Engine, volumes: Sequence[str], limit_s: float, work: Work) -> float:
     """Run `work` while no container writes to `volumes`, and return the seconds of the pause.
 
-    If the pause ends early, `work` is cancelled. Raises Disturbed, and ShoalError if `limit_s` is
-    too short. If no writer runs, there is no pause and no limit.
+    If the pause ends early, `work` is cancelled. Raises Disturbed and PauseTooShort.
+    If no writer runs, there is no pause and no limit.
     """
 
     def unsettled() -> list[str]:
@@ -110,12 +126,7 @@ async def _pause(engine: Engine, running: list[Container], limit_s: float, work:
     if word == pause_process.IN_TIME:
         return float(rest)
     if word == pause_process.LATE:
-        raise ShoalError(
-            f"the files that had changed could not be copied within the pause of {limit_s:g}s, so "
-            "the containers continued, and no backup was made. Give the service a longer pause "
-            f"with the label shoal.backup.pause={max(round(3 * limit_s), 10)}s, or let it write a "
-            "dump into the volume with the label shoal.backup.before, and set shoal.backup.pause=0s"
-        )
+        raise PauseTooShort(limit_s)
     raise Disturbed(
         f"its containers could not be paused: {rest or 'the pausing process has ended'}"
     )

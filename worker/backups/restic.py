@@ -16,7 +16,16 @@ from common.model.mounts import Mount
 from worker.backups import failures
 from worker.backups.failures import ResticFailed
 from worker.backups.restic_container import SHORT_QUIET_S, Command, ResticHost, bind
-from worker.backups.snapshot_tags import UNFINISHED, Listed, options_for, path_of, snapshot_of
+from worker.backups.scratch import scratch_directory
+from worker.backups.snapshot_tags import (
+    FINISHES,
+    HOST,
+    UNFINISHED,
+    Listed,
+    options_for,
+    path_of,
+    snapshot_of,
+)
 from worker.backups.sparse_files import HOLES_MIN, Layout, measure_layout, parse_layout
 
 
@@ -68,9 +77,12 @@ class Restic:
 
     async def snapshots(self) -> list[Snapshot]:
         """Return the complete snapshots that Shoal has made, oldest first."""
-        return [ours for listed, ours in await self._list() if not listed.is_unfinished]
+        listing = await self._list()
+        marked = tuple(id for one in listing for id in one.finishes)
+        complete = (one for one in listing if not one.is_unfinished or one.id.startswith(marked))
+        return sorted(filter(None, map(snapshot_of, complete)), key=lambda one: one.made_at)
 
-    async def _list(self) -> list[tuple[Listed, Snapshot]]:
+    async def _list(self) -> list[Listed]:
         command = Command(["snapshots", "--json"], writes=False, quiet_s=SHORT_QUIET_S)
         output = await self._run(command)
         # restic leaves out what it cannot read, and still exits with 0.
@@ -79,9 +91,7 @@ class Restic:
                 raise ResticFailed(failures.cause_in(line)[0], self.repository.address, line)
             if line.startswith(("could not load snapshot", "Ignoring")):
                 self.notes.append(f"a version is left out, because it cannot be read: {line}")
-        found = msgspec.json.decode(output.data, type=list[Listed] | None) or ()
-        pairs = [(listed, ours) for listed in found if (ours := snapshot_of(listed))]
-        return sorted(pairs, key=lambda pair: pair[1].made_at)
+        return msgspec.json.decode(output.data, type=list[Listed] | None) or []
 
     async def save(
         self,
@@ -90,10 +100,12 @@ class Restic:
         *,
         unfinished: bool = False,
         by_mtime: bool = False,
+        verify: bool = False,
     ) -> Snapshot:
         """Back up `directory`, and return `snapshot` with its size and the beginning of its id.
 
-        With `by_mtime`, a new ctime alone does not make restic read a file again.
+        With `by_mtime`, a new ctime alone does not make restic read a file again. With
+        `verify`, all files are read, and so is the snapshot, which is left unfinished.
         """
         size = await run_in_own_thread(partial(disk_usage, directory))
         path, summary = path_of(snapshot.name), _Message()
@@ -111,7 +123,8 @@ class Restic:
         arguments += options_for(msgspec.structs.replace(snapshot, size=size))
         if size >= HOLES_MIN:
             arguments += (await run_in_own_thread(partial(measure_layout, directory))).options()
-        arguments += ["--tag", UNFINISHED] if unfinished else []
+        arguments += ["--tag", UNFINISHED] if unfinished or verify else []
+        arguments += ["--force"] if verify else []
         arguments += ["--ignore-ctime"] if by_mtime else []
         try:
             await self._run(Command(arguments, mount=bind(directory, path), on_line=take))
@@ -122,20 +135,40 @@ class Restic:
             raise
         if not summary.snapshot_id:
             raise ResticFailed(failures.UNKNOWN, self.repository.address, "it made no snapshot")
+        if verify:  # restic uses data that it has stored before, even if that is damaged
+            await self.read(summary.snapshot_id)
         self.sent_bytes += summary.data_added_packed or summary.data_added
         self._copied += size
         self._progress(self._copied)
         return msgspec.structs.replace(snapshot, id=summary.snapshot_id, size=size)
 
-    async def finish(self, ids: Sequence[str]) -> None:
-        """Remove the tag of unfinished snapshots. That gives them new ids."""
+    async def read(self, id: str) -> None:
+        """Download and decrypt all files of a snapshot, without storing them."""
+        arguments = ["dump", "--cache-dir", "/tmp", id, "/"]  # our cache could hide damage
+        await self._run(Command(arguments, writes=False, discards_output=True))
+
+    async def finish(self, ids: Sequence[str], *, may_mark: bool = False) -> None:
+        """Remove the tag of unfinished snapshots. That gives them new ids.
+
+        Any other lock prevents that. With `may_mark`, an empty snapshot then marks them as
+        finished, until `forget` removes their tag.
+        """
+        try:
+            await self._remove_tag(ids)
+        except ResticFailed as error:
+            if error.cause is not failures.LOCKED or not may_mark:
+                raise
+            tags = (f"--tag={FINISHES}{id}" for id in ids)
+            async with scratch_directory(self.host.engine, "marker-") as empty:
+                arguments = ["backup", "--host", HOST, *tags, "/marker"]
+                await self._run(Command(arguments, mount=bind(empty, "/marker")))
+
+    async def _remove_tag(self, ids: Sequence[str]) -> None:
         output = await self._run(Command(["tag", "--remove", UNFINISHED, *ids]))
         # restic also exits with 0 if it could not change a snapshot.
         if re.search(rb"modified (tags on )?%d snapshot" % len(ids), output.data):
             return
-        done = [
-            listed.original or "" for listed, _ in await self._list() if not listed.is_unfinished
-        ]
+        done = [one.original or "" for one in await self._list() if not one.is_unfinished]
         if not all(any(first.startswith(id) for first in done) for id in ids):
             raise NotFound(f"the repository {self.repository.address} lacks the new snapshot")
 
@@ -144,25 +177,44 @@ class Restic:
 
     async def forget(self, ids: Collection[str], plan_id: str) -> None:
         """Remove the snapshots `ids` if they exist, and the unfinished ones of a plan."""
-        found = [
-            ours.id
-            for listed, ours in await self._list()
-            if ours.id in ids or (listed.is_unfinished and ours.plan_id == plan_id)
-        ]
-        if found:
-            await self.discard(found)
+        listing = await self._list()
+        marked = tuple(id for one in listing for id in one.finishes)
+        unwanted, finished, foreign = [], [], []
+        for one in listing:
+            if (ours := snapshot_of(one)) is None:
+                continue
+            if one.id in ids:
+                unwanted.append(one.id)
+            elif one.is_unfinished and ours.plan_id != plan_id:
+                foreign.append(one.id)
+            elif one.is_unfinished:
+                (finished if one.id.startswith(marked) else unwanted).append(one.id)
+        if finished:
+            await self.finish(finished)
+        markers = (one for one in listing if one.finishes)
+        unwanted += (m.id for m in markers if not any(id.startswith(m.finishes) for id in foreign))
+        if not unwanted:
+            return
+        output = await self._run(Command(["forget", *unwanted]))
+        # Before 0.19, restic may exit with 0 although it could not delete a snapshot.
+        if {one.id for one in await self._list()}.intersection(unwanted):
+            line = failures.cause_in(output.warnings)[1]
+            raise ResticFailed(failures.UNDELETED, self.repository.address, line)
 
     async def prune(self) -> None:
         await self._run(Command(["prune"], on_line=lambda _: None))
 
-    async def check(self) -> None:
-        """Check the structure of the repository, and that no file of it is missing."""
+    async def check(self, data_subset: str = "") -> None:
+        """Check the structure of the repository, that no file is missing, and some of the data."""
         # The command makes a cache of its own. In /tmp, that goes with the container.
-        await self._run(Command(["check", "--cache-dir", "/tmp"], on_line=lambda _: None))
+        arguments = ["check", "--cache-dir", "/tmp"]
+        arguments += [f"--read-data-subset={data_subset}"] if data_subset else []
+        # Without a lock, which any reader would prevent. The leader lets no node write meanwhile.
+        await self._run(Command(arguments, writes=False, on_line=lambda _: None))
 
     async def layout(self, snapshot: Snapshot) -> Layout:
         if snapshot.size >= HOLES_MIN and snapshot.id not in self._tags:
-            self._tags = {listed.id: listed.tags or () for listed, _ in await self._list()}
+            self._tags = {listed.id: listed.tags or () for listed in await self._list()}
         return parse_layout(self._tags.get(snapshot.id, ()), snapshot.size)
 
     async def write(self, arguments: Sequence[str], mount: Mount, size: int) -> None:

@@ -64,6 +64,7 @@ class Command(NamedTuple):
     quiet_s: float = QUIET_S
     on_line: Callable[[bytes], None] | None = None  # gets the lines of stdout instead of `Output`
     on_written: Callable[[int], None] | None = None  # gets the number of bytes written so far
+    discards_output: bool = False
     pipe: str = ""  # a shell command that reads the output, and gives the exit code
 
 
@@ -90,12 +91,20 @@ class ResticHost:
             try:
                 return await self._run(repository, command)
             except ResticFailed as error:
-                # A restic that could not be killed may still use its lock.
-                is_alone = not any(one.name.startswith(WRITER) for one in self.engine.list())
-                if error.cause is not failures.LOCKED or not is_alone:
+                if error.cause is not failures.LOCKED or self._has_writer():
                     raise
             await self._run(repository, Command(["unlock"], quiet_s=command.quiet_s))
             return await self._run(repository, command)
+
+    async def unlock(self, repository: Repository) -> None:
+        """Remove the locks of this node's dead runs, and all that are older than 30 minutes."""
+        async with self._writing:
+            if not self._has_writer():
+                await self._run(repository, Command(["unlock"], quiet_s=SHORT_QUIET_S))
+
+    def _has_writer(self) -> bool:
+        """Whether a restic that could not be killed may still use its lock."""
+        return any(one.name.startswith(WRITER) for one in self.engine.list())
 
     async def check(self, repository: Repository) -> Access:
         """Raise ShoalError if this machine lacks a program, or the repository's directory."""
@@ -161,6 +170,8 @@ class ResticHost:
         script = _SKIP_IDS + _SCRIPT if command.arguments[0] == "unlock" else _SCRIPT
         if command.pipe:
             script = script.replace(" & wait", f" | {command.pipe} & wait")
+        if command.discards_output:
+            script = f"exec >/dev/null; {script}"
         options = access.options if command.writes else (*access.options, "--no-lock")
         return ContainerCreate(
             image=IMAGE,

@@ -10,6 +10,8 @@ from common.model.backups import CLUSTER, Snapshot
 
 HOST = "shoal"  # not the node's name, so that a volume that has moved keeps its history
 UNFINISHED = "unfinished"
+FINISHES = "finishes="  # begins each tag of a marker, before the id of an unfinished snapshot
+_MARK = re.compile(FINISHES + "[0-9a-f]{8,64}")
 _PATH = re.compile(rf"/volumes/(?P<volume>[a-zA-Z0-9][a-zA-Z0-9_.-]*)|{CLUSTER}")
 
 
@@ -26,6 +28,12 @@ class Listed(msgspec.Struct, frozen=True):
     @property
     def is_unfinished(self) -> bool:
         return UNFINISHED in (self.tags or ())
+
+    @property
+    def finishes(self) -> tuple[str, ...]:
+        """The beginnings of the ids that this snapshot marks as finished."""
+        tags = self.tags or () if self.hostname == HOST else ()
+        return tuple(tag.removeprefix(FINISHES) for tag in tags if _MARK.fullmatch(tag))
 
 
 def path_of(name: str) -> str:

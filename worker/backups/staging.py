@@ -16,7 +16,7 @@ from typing import TypeVar
 
 from common.asyncio_tasks import run_in_own_thread, run_in_thread_shielded
 from common.errors import Conflict
-from worker.backups.pause import Disturbed, while_paused, writers
+from worker.backups.pause import Disturbed, PauseTooShort, while_paused, writers
 from worker.backups.scratch import scratch_directory
 from worker.backups.staging_copy import Copy, LastBackup
 from worker.backups.staging_writers import InUse, files_in_use
@@ -26,7 +26,7 @@ from worker.volumes.uninterrupted import uninterrupted
 
 T = TypeVar("T")
 
-_PASSES = 3  # the most passes before a pause
+_PASSES = 3  # before a pause; more follow only while they are too long, and get much shorter
 _SHORT_SHARE = 0.05  # a pass that takes less than this share of the limit is the last one before it
 _ATTEMPTS = 4  # the most pauses, if containers start or stop during them
 
@@ -41,6 +41,9 @@ class Staged:
         self.has_links = copy.has_links
         self.copied_ns = copy.copied_ns
         self.true_mtimes = copy.true_mtimes
+        self.inodes = copy.inodes
+        self.files = copy.files
+        self.oldest_ns = copy.oldest_ns
 
     async def changed(self) -> set[Path]:
         """Return the linked files that have changed since the pause, relative to `directory`."""
@@ -85,11 +88,14 @@ async def _fill(engine: Engine, volumes: Sequence[str], pause_s: float, copy: Co
         await run(copy.update)
         return 0.0
     for _ in range(_ATTEMPTS):
-        for _ in range(_PASSES):
+        passes: list[float] = []
+        while needs_pass(passes, pause_s):
             begin = time.monotonic()
             await run(copy.update)
-            if time.monotonic() - begin < _SHORT_SHARE * pause_s:
-                break
+            passes.append(time.monotonic() - begin)
+        # The pass in the pause has the same work as the last one.
+        if passes[-1] > pause_s and any(one.state == "running" for one in writers(engine, volumes)):
+            raise PauseTooShort(pause_s, passes[-1])
         try:
             return await while_paused(engine, volumes, pause_s, lambda: run(copy.update))
         except Disturbed as error:
@@ -98,6 +104,13 @@ async def _fill(engine: Engine, volumes: Sequence[str], pause_s: float, copy: Co
         f"cannot copy {', '.join(volumes)} at one moment, in {_ATTEMPTS} attempts: {reason}. "
         "Try again when its containers run steadily"
     )
+
+
+def needs_pass(passes: Sequence[float], pause_s: float) -> bool:
+    """Whether another pass would shorten the pause. `passes` has the seconds of those so far."""
+    if len(passes) < _PASSES:
+        return not passes or passes[-1] >= _SHORT_SHARE * pause_s
+    return pause_s < passes[-1] < 0.75 * passes[-2]
 
 
 async def _in_thread(copy: Copy, work: Callable[[], T]) -> T:

@@ -45,10 +45,11 @@ class Stopped(Exception):
 
 
 class LastBackup(NamedTuple):
-    """The times of the copy from which the newest snapshot of a volume was made."""
+    """Describes the copy from which the newest snapshot of a volume was made."""
 
     copied_ns: int  # when its last pass began
     unlinked_ns: int  # when its links were gone, which gave the linked files a new ctime
+    inodes: Mapping[int, int]  # of the directories, by the hash of their path
 
 
 class _Linked(NamedTuple):
@@ -86,6 +87,10 @@ class Copy:
     ) -> None:
         # The volumes in which each file that has changed since the `last` backup has a newer mtime.
         self.true_mtimes = dict(last or {})
+        self.inodes: dict[int, int] = {}  # see `LastBackup`
+        # By volume: the number of files, and their earliest mtime
+        self.files = dict.fromkeys(sources, 0)
+        self.oldest_ns = dict.fromkeys(sources, time.time_ns())
         self.tree = directory / "tree"
         self.stop = threading.Event()
         self._sources = sources
@@ -126,6 +131,9 @@ class Copy:
         def count(_: int, path: str, name: str, info: os.stat_result) -> None:
             nonlocal needed, small, large
             self._step(0)
+            volume = path.partition("/")[0]
+            self.files[volume] += 1
+            self.oldest_ns[volume] = min(self.oldest_ns[volume], max(info.st_mtime_ns, 0))
             if info.st_nlink > 1:
                 if file_key(info) in seen:
                     return
@@ -162,6 +170,8 @@ class Copy:
         """Create `tree`, as the last pass has seen the volumes."""
         self.tree.mkdir()
         build(self.tree, self._listing(), self._put, lambda: self._step(_BLOCK))
+        for directory in self._listing() if self.has_links else ():
+            self._check_inode(directory)
         self._copied.clear()
         remove_tree(self._pool)
 
@@ -218,6 +228,14 @@ class Copy:
             return
         known_ns = last.unlinked_ns if file_key(info) in self._linked else last.copied_ns
         if info.st_mtime_ns <= last.copied_ns and info.st_ctime_ns > (linked_ns or known_ns):
+            del self.true_mtimes[volume]
+
+    def _check_inode(self, directory: Directory) -> None:
+        """Note a directory that has taken the place of another. That changes no time of a file."""
+        volume, key = directory.path.partition("/")[0], hash(directory.path)
+        self.inodes[key] = inode = directory.inode
+        last = self.true_mtimes.get(volume)
+        if last is not None and (not last.inodes or last.inodes.get(key, inode) != inode):
             del self.true_mtimes[volume]
 
     def _may_link(self, path: str, name: str, info: os.stat_result) -> bool:

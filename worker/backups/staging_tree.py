@@ -28,6 +28,7 @@ class Directory(NamedTuple):
     path: str  # begins with the name of the volume
     attributes: Attributes
     files: dict[str, int]  # name -> key, for all entries that are no directories
+    inode: int
 
 
 def walk(volume: str, top: Path, visit: Visit) -> Iterator[Directory]:
@@ -61,7 +62,8 @@ def walk(volume: str, top: Path, visit: Visit) -> Iterator[Directory]:
 
 
 def _read(descriptor: int, path: str, subdirectories: list[str], visit: Visit) -> Directory:
-    found = Directory(path, read_attributes(descriptor, os.fstat(descriptor)), {})
+    own = os.fstat(descriptor)
+    found = Directory(path, read_attributes(descriptor, own), {}, own.st_ino)
     # A name that is removed and created again meanwhile can be listed twice.
     for name in sorted(set(os.listdir(descriptor))):
         try:

@@ -7,13 +7,17 @@ from common.asyncio_tasks import run_in_own_thread
 from common.errors import NotSupported
 from common.protocol import backups
 from common.protocol.backups import BackupResult, BackupTask
+from worker.backups import failures
 from worker.backups.cluster_state import Files, check_cluster, save_cluster
+from worker.backups.pause import PauseTooShort
 from worker.backups.restic import Restic
 from worker.backups.restic_container import ResticHost
 from worker.backups.staging_copy import LastBackup
 from worker.backups.volume_checks import check_volumes
 from worker.backups.volume_restores import measure_restore, restore_volumes
 from worker.backups.volume_saves import save_volumes
+
+_FAILURES = {failures.LOCKED: backups.LOCKED, failures.DAMAGED: backups.DAMAGED}
 
 
 class BackupTasks:
@@ -24,6 +28,17 @@ class BackupTasks:
 
     async def do(self, task: BackupTask, progress: Callable[[int], None]) -> BackupResult:
         """Do `task`. `progress` gets the number of bytes so far. Raises ShoalError, OSError."""
+        try:
+            return await self._do(task, progress)
+        except (failures.ResticFailed, PauseTooShort) as error:
+            failure = backups.PAUSE_TOO_SHORT
+            if isinstance(error, failures.ResticFailed):
+                failure = _FAILURES.get(error.cause, "")
+            if not failure or not task.has_new_managers:
+                raise
+            return BackupResult(failure=failure, error=str(error))
+
+    async def _do(self, task: BackupTask, progress: Callable[[int], None]) -> BackupResult:
         restic = Restic(self._host, task.repository, progress)
         match task.action:
             case backups.OPEN | backups.CREATE:
@@ -46,11 +61,13 @@ class BackupTasks:
             case backups.CHECK:
                 return BackupResult(notes=await check_volumes(restic, task))
             case backups.CHECK_REPOSITORY:
-                await restic.check()
+                await restic.check(task.data_subset)
             case backups.FORGET:
                 await restic.forget(set(task.snapshot_ids), task.plan_id)
             case backups.PRUNE:
                 await restic.prune()
+            case backups.UNLOCK:
+                await self._host.unlock(task.repository)
             case _:
                 raise NotSupported(f"this node cannot {task.action} backups; update it")
         return BackupResult()

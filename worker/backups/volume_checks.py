@@ -8,9 +8,11 @@ from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.errors import Conflict, NotFound, ShoalError
 from common.protocol.backups import BackupTask
 from common.waiting import at_most
+from worker.backups.extraction import check_room
 from worker.backups.restic import Restic
 from worker.backups.restic_container import ResticHost, remove_container
 from worker.backups.trial_container import SERVICE_NAME, copy_permissions, trial_of
+from worker.backups.trial_data import has_data, missing_data
 from worker.backups.volume_restores import restored
 from worker.engine.engine import Engine
 from worker.engine.filesystem.tmpfs_files import MemoryFiles
@@ -25,16 +27,39 @@ _LOG_LINES, _LOG_MAX = 10, 1000
 
 async def check_volumes(restic: Restic, task: BackupTask) -> tuple[str, ...]:
     """Return what the check has shown. Raises ShoalError if a backup or a service fails."""
+    host, snapshots = restic.host, {v.name: v.snapshot for v in task.volumes if v.snapshot}
+    sizes = {name: one.size for name, one in snapshots.items()}
+    for container in host.engine.list(all=True):
+        is_meant = container.task in (*task.task_ids, *task.unstarted_task_ids)
+        if is_meant and (lack := await read_in_thread(missing_data, container.record, sizes)):
+            raise Conflict(
+                f"{_service_of(container.record)} would not come back: {lack}. If that is "
+                "intended, give the service the label shoal.backup.check=files"
+            )
+    try:
+        await check_room(restic, host.engine.volumes.root, list(snapshots.values()))
+    except Conflict as error:
+        for snapshot in snapshots.values():
+            await restic.read(snapshot.id)
+        return (f"warning: all files were only read, and no service was started, as {error}",)
     # The copy would see the wrong owners, because only volumes are mounted with mapped ids.
-    is_remapped = bool(restic.host.config.userns_remap and task.task_ids)
+    is_remapped = bool(host.config.userns_remap and task.task_ids)
     task_ids = () if is_remapped else task.task_ids
     why = ", because this node has userns_remap" if is_remapped else ""
     # Taken first, because an update may remove the containers while the files are restored.
-    originals = [await _original(restic.host, task_id) for task_id in task_ids]
-    names = {volume.name for volume in task.volumes}
+    originals = [await _original(host, task_id) for task_id in task_ids]
     async with restored(restic, task.volumes) as scratch:
-        notes = [await _try(restic.host, *original, scratch, names) for original in originals]
+        notes = [
+            await _try(host, record, contents, scratch, sizes)
+            if has_data(record, sizes)
+            else f"{_service_of(record)} was not started, as the backup is empty"
+            for record, contents in originals
+        ]
     return tuple(notes) or (f"all files were restored; no service was started on them{why}",)
+
+
+def _service_of(record: ContainerRecord) -> str:
+    return (record.config.labels or {}).get(SERVICE_NAME, record.name)
 
 
 async def _original(host: ResticHost, task_id: str) -> tuple[ContainerRecord, list[bytes]]:
@@ -55,7 +80,7 @@ async def _try(
     volumes: Collection[str],
 ) -> str:
     engine, name = host.engine, f"shoal-backup-check-{secrets.token_hex(6)}"
-    service = (record.config.labels or {}).get(SERVICE_NAME, record.name)
+    service = _service_of(record)
 
     async def start() -> None:
         body = await run_in_thread_shielded(trial_of, record, scratch, volumes, host.config.run_dir)

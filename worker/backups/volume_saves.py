@@ -1,5 +1,6 @@
 """Backs up volumes as they are at one moment."""
 
+import datetime as dt
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -7,11 +8,13 @@ from pathlib import Path
 from common.asyncio_tasks import read_in_thread
 from common.disk.disk_usage import disk_usage
 from common.errors import Conflict, Invalid
-from common.model.backups import Snapshot
+from common.model.backups import Snapshot, VolumeAge
 from common.protocol.backups import BackupResult, BackupTask, TaskVolume
+from worker.backups import failures
 from worker.backups.restic import Restic
-from worker.backups.staging import staged
+from worker.backups.staging import Staged, staged
 from worker.backups.staging_copy import LastBackup
+from worker.volumes.directories import MOVED_BY
 from worker.volumes.volume_service import Volumes
 
 ATTEMPTS = 4
@@ -58,28 +61,49 @@ async def save_volumes(
                 by_mtime = copy.has_links and volume.name in copy.true_mtimes
                 saved.append(
                     await restic.save(
-                        directory, snapshot, unfinished=copy.has_links, by_mtime=by_mtime
+                        directory,
+                        snapshot,
+                        unfinished=copy.has_links,
+                        by_mtime=by_mtime,
+                        verify=task.verify,
                     )
                 )
             ids = [one.id for one in saved]
             changed = await copy.changed() if ids and copy.has_links else set()
         now_ns = time.time_ns()
         if not changed:
-            if ids and copy.has_links:
-                await restic.finish(ids)
-            known |= {one.name: (address, LastBackup(copy.copied_ns, now_ns)) for one in saved}
+            if ids and (copy.has_links or task.verify):
+                await restic.finish(ids, may_mark=task.has_new_managers)
+            made = LastBackup(copy.copied_ns, now_ns, copy.inodes)
+            known |= {one.name: (address, made) for one in saved}
             return BackupResult(
                 snapshots=tuple(saved),
                 refused=refused | empty,
                 sent_bytes=restic.sent_bytes,
                 paused_s=paused_s,
+                ages={one.name: await _age(engine.volumes, copy, one.name) for one in saved},
             )
-        await restic.discard(ids)
         to_copy |= changed
         last = {name: one._replace(unlinked_ns=now_ns) for name, one in copy.true_mtimes.items()}
+        try:
+            await restic.discard(ids)
+        except failures.ResticFailed as error:
+            if error.cause is not failures.LOCKED:
+                raise
+            last = {}  # they stay unfinished until old versions are removed
     raise Conflict(
         f"old files such as {min(changed).name} were changed during each of {ATTEMPTS} attempts to "
         "back them up; try again"
+    )
+
+
+async def _age(volumes: Volumes, copy: Staged, name: str) -> VolumeAge:
+    was_brought = await read_in_thread((volumes.root / name / MOVED_BY).exists)
+    volume = volumes.record(name)
+    return VolumeAge(
+        created_at=None if was_brought or volume is None else volume.created_at,
+        oldest_file=dt.datetime.fromtimestamp(copy.oldest_ns[name] / 1e9, dt.UTC),
+        files=copy.files[name],
     )
 
 

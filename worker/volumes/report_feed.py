@@ -6,13 +6,14 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 
 from common.errors import Unavailable
-from common.model.extension_labels import STACK
+from common.model.extension_labels import BACKUP, STACK
 from common.protocol.local_volumes import ReportedVolume, VolumeMark, VolumeReport
 from worker.volumes.api_view import ANONYMOUS, LOCAL, Volume
 
 REPORT_MAX = 500  # number of volumes in one report after the hello
 WAITING_MAX = 50_000  # with more unsent changes, the session ends, and a hello tells all
 _STACK_MAX = 255  # characters; a label can be much longer than the name of any stack
+_BACKUP_MAX = 16
 
 Change = Mapping[str, ReportedVolume | None]  # by name; None: the volume is gone
 
@@ -30,6 +31,7 @@ def reported(volume: Volume | None, mark: VolumeMark | None) -> ReportedVolume |
         is_plain=volume.driver == LOCAL and not volume.options,
         stack=volume.labels.get(STACK, "")[:_STACK_MAX],
         mark=mark,
+        backup=volume.labels.get(BACKUP, "")[:_BACKUP_MAX],
     )
 
 

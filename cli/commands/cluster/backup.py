@@ -19,7 +19,13 @@ from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError
 from cli.output.command import output_option, pass_client
 from cli.output.progress.volume_move import Follower, follow_steps
-from cli.output.views.backup_lists import say, show_overview, show_versions
+from cli.output.views.backup_lists import (
+    say,
+    show_overview,
+    show_uncovered,
+    show_versions,
+    try_overview,
+)
 from cli.output.views.local_volumes import is_too_old
 
 if TYPE_CHECKING:
@@ -129,6 +135,7 @@ def enable(
             "backup run"
         ) from error
     finally:
+        show_uncovered(try_overview(client).get("Uncovered", []))
         click.echo()
         say(f"Keep {file} away from the cluster, such as in a password manager.", indent="")
         click.echo("Nobody can read the backups without it. If all machines are lost, run:\n")

@@ -39,6 +39,14 @@ _MACHINES_MAX = 50
         "for /cluster (default: latest)."
     ),
 )
+@click.option(
+    "--drill",
+    is_flag=True,
+    help=(
+        "With --restore: practise while the original runs. The copy has no backups, alerts, "
+        "heartbeats, certificate orders or scheduled jobs."
+    ),
+)
 @click.option("--manager", is_flag=True, help="Make all these machines managers.")
 @click.option(
     "--dry-run", is_flag=True, help="Change nothing; examine the machines, and show the plan."
@@ -69,6 +77,7 @@ def add(
     new_cluster: bool,
     kit_file: str | None,
     versions: tuple[str, ...],
+    drill: bool,
     manager: bool,
     dry_run: bool,
     packages: tuple[Path, ...],
@@ -94,7 +103,9 @@ def add(
         )
     if versions and kit_file is None:
         raise click.UsageError("--restore-version needs --restore")
-    restoring = None if kit_file is None else Restoring(read_kit(kit_file), versions)
+    if drill and kit_file is None:
+        raise click.UsageError("--drill needs --restore")
+    restoring = None if kit_file is None else Restoring(read_kit(kit_file), versions, drill)
     names = [name.removeprefix("ssh://") for name in machines]
     _check(names, advertise)
     advertise *= len(names) if len(advertise) == 1 else 1

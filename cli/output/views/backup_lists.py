@@ -47,12 +47,18 @@ def show_overview(found: dict[str, Any], output: str) -> None:
         say(f"Repository: {found['Address']}")
         say(f"Schedule:   {found['Schedule']}{when}")
         say(f"Keep:       {found['Keep']}")
-        if found.get("IsRecovering"):
+        if found.get("IsDrill"):
+            say("This cluster is a drill, so it makes no backups.")
+        elif found.get("IsRecovering"):
             say("No backups are made until the restored cluster has its volumes again.")
         click.echo()
         fmt.show(headings, rows, covered, quiet=False, output=output)
     else:
         say("Backups are not enabled. To enable them: shoal backup enable ADDRESS --kit FILE")
+    show_uncovered(uncovered)
+
+
+def show_uncovered(uncovered: Sequence[dict[str, Any]]) -> None:
     if uncovered:
         click.echo("\nNot covered:")
     for one in uncovered:
@@ -87,7 +93,7 @@ def show_versions(snapshots: Sequence[dict[str, Any]], output: str) -> None:
         (
             one["Name"],
             version_of(moment) if (moment := moment_of(one["MadeAt"])) else "",
-            age(one["MadeAt"]),
+            age(one["MadeAt"]) + (", by another cluster" if one.get("IsForeign") else ""),
             fmt.size(one["Size"]),
             one["ID"][:8],  # as restic shows it
         )

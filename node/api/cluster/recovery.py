@@ -45,6 +45,7 @@ class RecoveryRoutes:
         daemon, kit = self._daemon, await params.read(request, Kit)
         wanted = Versions.parse(request.query.getall("version", []))
         dry_run = params.strict_flag(request, "dryRun")
+        is_drill = params.strict_flag(request, "drill")
         asked = InitRequest(
             advertise_addr=request.query.get("advertiseAddr", ""),
             data_path_addr=request.query.get("dataPathAddr", ""),
@@ -55,7 +56,9 @@ class RecoveryRoutes:
                 raise Conflict(IN_A_CLUSTER)
             restic = Restic(ResticHost(daemon.engine, daemon.images, daemon.config), kit.repository)
             swarm, images = daemon.load_swarm(), daemon.images.shared
-            restore = KitRestore(swarm=swarm, restic=restic, images=images, say=say)
+            restore = KitRestore(
+                swarm=swarm, restic=restic, images=images, say=say, is_drill=is_drill
+            )
             await restore.run(kit, wanted, asked, dry_run=dry_run)
 
         return await self._with_progress(request, work)
@@ -72,7 +75,7 @@ class RecoveryRoutes:
         wanted = Versions.parse(request.query.getall("version", []))
         plan = check_kit(manager.store.view(), kit)
         if params.strict_flag(request, "dryRun"):
-            return json_response({"IsRecovering": plan.is_recovering})
+            return json_response({"IsRecovering": plan.is_recovering, "IsDrill": plan.is_drill})
         if not (ids := request.query.getall("node", [])):
             raise Invalid("parameter node is missing: give the id of each new machine's node")
 

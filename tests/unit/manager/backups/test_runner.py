@@ -140,7 +140,7 @@ async def test_empty_and_shrunk_volumes_are_noticed_and_replace_nothing(disks, n
     await nodes.enable()
     for nodes.sizes["data"] in (50_000_000, 1000):
         assert await nodes.run() == ""
-    assert nodes.why() == {("data", "warning", "the last backup needs attention")}
+    assert nodes.why() == {("data", "warning", "the volume may have lost its data")}
     nodes.sizes["data"] = 0
     assert await nodes.run("db") == "data: it is empty"
     assert ("data", *FAILED) in nodes.why()
@@ -401,7 +401,7 @@ async def test_scheduled_backups_do_not_hide_that_a_volume_has_shrunk(disks, nod
     await nodes.enable(schedule="@hourly")
     for nodes.sizes["data"] in (50_000_000, 1000):
         await asyncio.sleep(3 * HOUR)
-    assert nodes.why() == {("data", "warning", "the last backup needs attention")}
+    assert nodes.why() == {("data", "warning", "the volume may have lost its data")}
     if is_intended:
         await nodes.run("data")
     else:

@@ -1,0 +1,38 @@
+"""Takes out of a restored state what would act in the original's name. Does no I/O.
+
+Backups and the schedules of jobs stay off because of `BackupPlan.is_drill`.
+"""
+
+from msgspec.structs import replace
+
+from common.model.alert import Alert
+from common.model.base import Object
+from common.model.certificates import AcmeAccount
+from common.model.cluster import Cluster
+from common.model.service import JobStatus, Service
+from common.model.task import Task
+from manager.specs import extensions
+from manager.store.new_fields import NEWEST
+from manager.store.view import View
+
+
+def for_drill(view: View, object: Object) -> Object | None:
+    """Return `object` as a drill has it, or None if it has no such object."""
+    match object:
+        case Alert():
+            return None
+        case AcmeAccount():
+            return replace(object, is_off=True)
+        case Cluster():  # an earlier manager would not know that this is a drill
+            return replace(object, release=NEWEST)
+        # The new nodes would repeat the last run of a job, or complete it.
+        case Service() if object.job_status is not None and _is_scheduled(object):
+            status = JobStatus(job_iteration=object.job_status.job_iteration)
+            return replace(object, job_status=status)
+        case Task() if _is_scheduled(view.get(Service, object.service_id)):
+            return None
+    return object
+
+
+def _is_scheduled(service: Service | None) -> bool:
+    return service is not None and extensions.parse_stored(service.spec).schedule is not None
