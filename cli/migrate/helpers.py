@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from cli.daemon.client import Client
-from cli.daemon.errors import CliError
+from cli.daemon.errors import ApiError, CliError
 from cli.migrate import specs
 from cli.migrate.state import HELPER, Json, labels
 
@@ -72,7 +72,7 @@ def send_tar(
     ) as lines:
         for line in map(json.loads, filter(bytes.strip, lines)):
             if line.get("error"):
-                raise CliError(line["error"])
+                raise ApiError(400, line["error"], line.get("reasonCode", ""))
 
 
 def program_mounts() -> list[Json]:

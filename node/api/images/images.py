@@ -12,7 +12,7 @@ from aiohttp import web
 
 from common.config import Proxies
 from common.docker.image_reference import has_tag_or_digest, retagged
-from common.errors import Invalid, NotSupported, ShoalError, machine_errors
+from common.errors import Invalid, NotSupported, ShoalError, machine_errors, reason_of
 from common.model.base import to_builtins
 from node.api.images import filters
 from node.api.images.platforms import check_descriptions, described
@@ -155,7 +155,7 @@ class ImageRoutes:
             try:
                 names = await self._daemon.images.archives.load(_chunks(request), steps, aliases)
             except ShoalError as error:
-                progress(failure(error))
+                progress(failure(error) | ({"reasonCode": reason_of(error)} if aliases else {}))
                 return
             for name in names:
                 what = "Loaded image ID" if name.startswith("sha256:") else "Loaded image"
