@@ -16,11 +16,10 @@ import os
 
 import msgspec
 
-from common.crypto.aead import TAG_BYTES, aes_256_gcm
-
 KEY_BYTES = 32
 SALT_BYTES = 32
 NONCE_BYTES = 12
+TAG_BYTES = 16
 OVERHEAD = NONCE_BYTES + TAG_BYTES  # number of bytes that encryption adds to a piece
 
 
@@ -64,7 +63,11 @@ class Sealer:
     """Encrypts and decrypts the pieces of one file."""
 
     def __init__(self, key: bytes) -> None:
-        self._aead = aes_256_gcm(key)
+        # Imported only here: it takes 9 MB, and most commands and workers encrypt nothing.
+        from cryptography.exceptions import InvalidTag
+        from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+        self._aead, self._invalid_tag = AESGCM(key), InvalidTag
 
     @classmethod
     def of(cls, key: DataKey, salt: bytes, purpose: str) -> "Sealer":
@@ -80,10 +83,10 @@ class Sealer:
         """Return the decrypted content of `sealed`. Raises DecryptionFailed."""
         if len(sealed) < OVERHEAD:
             raise DecryptionFailed
-        plain = self._aead.decrypt(sealed[:NONCE_BYTES], sealed[NONCE_BYTES:], context)
-        if plain is None:
-            raise DecryptionFailed
-        return plain
+        try:
+            return self._aead.decrypt(sealed[:NONCE_BYTES], sealed[NONCE_BYTES:], context)
+        except self._invalid_tag:
+            raise DecryptionFailed from None
 
 
 def _id_of(secret: bytes) -> str:

@@ -113,10 +113,6 @@ def _read_all(file: BinaryIO, title: str, key: "DataKey") -> "tuple[Summary, int
         return reader.summary, reader.check()
     except (ShoalError, OSError) as error:
         raise CliError(str(error)) from error
-    except ModuleNotFoundError as error:  # on macOS, if Python's own OpenSSL is out of reach
-        raise CliError(
-            f"{error}: check the backup on a node, or run: pipx inject shoal cryptography"
-        ) from error
 
 
 @contextlib.contextmanager

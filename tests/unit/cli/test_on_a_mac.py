@@ -47,10 +47,8 @@ def daemon(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 def test_a_mac_gets_none_of_the_daemons_compiled_libraries() -> None:
-    assert libraries().isdisjoint({"cffi", "cryptography", "isal", "uvloop"})
-    assert "ModuleNotFoundError" in run(
-        "try: import cryptography\nexcept Exception as e: print(repr(e))"
-    )
+    assert libraries().isdisjoint({"isal", "uvloop"})
+    assert "ModuleNotFoundError" in run("try: import uvloop\nexcept Exception as e: print(repr(e))")
 
 
 def test_all_that_the_command_may_import_is_there(tmp_path: Path) -> None:
@@ -86,8 +84,6 @@ def test_a_backup_is_checked(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SHOAL_BACKUP_KEY", KEY)
     words = "swarm", "backup", "--check", "-"
     assert "is complete" in run(SHOAL, *words, given=FILE)
-    hidden = "from common.crypto import aead; aead.find_libcrypto = lambda: None"
-    assert "pipx inject" in run(f"{hidden}\n{SHOAL}", *words, given=FILE, exit_code=1)
 
 
 def test_a_report_is_written(daemon: None, tmp_path: Path) -> None:

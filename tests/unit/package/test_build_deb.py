@@ -20,6 +20,7 @@ def test_the_package_pins_all_dependencies_of_the_project() -> None:
     pinned = dict(re.findall(r"^(\S+)==(\S+)", text, re.MULTILINE))
     project = tomllib.loads((PROJECT / "pyproject.toml").read_text())["project"]
     wanted = [Requirement(line) for line in project["dependencies"]]
+    wanted = [each for each in wanted if not each.marker or each.marker.evaluate()]
     missing = [each for each in wanted if not each.specifier.contains(pinned.get(each.name, "0"))]
     assert missing == [], "run: make package-lock"
 
