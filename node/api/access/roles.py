@@ -38,6 +38,7 @@ _DEPLOY = """
     POST /shoal/stacks/{name}/deployments, POST /shoal/stacks/{name}/rollback,
     POST /services/{id}/exec, POST /shoal/exec/{id}/start, GET /shoal/exec/{id}/stream,
     POST /shoal/exec/{id}/resize, GET /shoal/exec/{id}/json,
+    POST /services/{id}/copy-from, POST /services/{id}/copy-to, POST /services/{id}/port-forward,
     POST /containers/{id}/exec, POST /exec/{id}/start, POST /exec/{id}/resize, GET /exec/{id}/json,
     POST /auth, GET /distribution/{name:.+}/json,
     POST /build, POST /session, POST /shoal/images/share, DELETE /shoal/volumes/{name},

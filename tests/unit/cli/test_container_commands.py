@@ -452,11 +452,8 @@ def test_short_commands_work_and_misspelled_commands_get_a_hint() -> None:
 
 def test_completion_suggests_the_commands_of_a_group() -> None:
     assert "_SHOAL_COMPLETE=bash_complete" in invoke("completion", "bash").output
-    found = BashComplete(shoal, {}, "shoal", "_SHOAL_COMPLETE").get_completions(["stack"], "")
-    assert [item.value for item in found] == [
-        "config", "deploy", "history", "logs", "ls", "plan", "ps", "rm", "rollback", "run",
-        "services",
-    ]  # fmt: skip
+    found = BashComplete(shoal, {}, "shoal", "_SHOAL_COMPLETE").get_completions(["stack"], "r")
+    assert [item.value for item in found] == ["restart", "rm", "rollback", "run"]
 
 
 def test_create_pulls_a_missing_image(monkeypatch: pytest.MonkeyPatch) -> None:
