@@ -39,6 +39,7 @@ class IncidentKind(enum.Enum):
     NO_PATH = "no-path"
     NO_LEADER = "no-quorum"
     NO_TASK = "no-task"
+    SERVER_ERRORS = "server-errors"
     TASK_FAILED = "task-failed"
     OUT_OF_MEMORY = "out-of-memory"
 

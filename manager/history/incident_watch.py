@@ -15,7 +15,6 @@ from common.model.service import Service
 from common.model.task import SECOND, Task, TaskState, stack_of
 from common.protocol.timing import MISSED_BEATS
 from common.reasons import Reason
-from common.releases import is_older
 from manager.control.chunked import for_each_in_chunks
 from manager.history import incidents
 from manager.history.last_leader import Gap
@@ -50,7 +49,8 @@ class IncidentWatch:
         self._unwritten = deque[Incident]()
 
     def restore(self, view: View) -> Iterator[None]:
-        self._open |= {(i.kind, i.subject): i for i in view.all(Incident) if i.end is None}
+        own = (one for one in view.all(Incident) if one.kind is not IncidentKind.SERVER_ERRORS)
+        self._open |= {(one.kind, one.subject): one for one in own if one.end is None}
         self._nodes = {node.id: node for node in view.all(Node)}
         self._services = {service.id: service for service in view.all(Service)}
         self._running = {}
@@ -111,7 +111,7 @@ class IncidentWatch:
         incidents.prune(tx, now)
 
     def _see_cluster(self, cluster: Cluster) -> None:
-        self._is_allowed = not is_older(cluster.release, "0.5.0")
+        self._is_allowed = incidents.can_store(cluster)
         period_s = cluster.spec.dispatcher.heartbeat_period / SECOND
         self._silence = dt.timedelta(seconds=MISSED_BEATS * period_s)
 

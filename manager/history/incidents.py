@@ -6,7 +6,9 @@ from collections import defaultdict
 from msgspec.structs import replace
 
 from common.model.alert import Incident, IncidentKind
+from common.model.cluster import Cluster
 from common.model.service import Service
+from common.releases import is_older
 from manager.specs.revisions import present
 from manager.store.store import Tx
 
@@ -21,11 +23,16 @@ _TEXTS = {  # when it is over, and while it lasts
     IncidentKind.SHUT_DOWN: ("was shut down", "has been shut down"),
     IncidentKind.NO_PATH: ("could not reach other nodes", "has not reached other nodes"),
     IncidentKind.NO_TASK: ("had no task", "has had no task"),
+    IncidentKind.SERVER_ERRORS: ("gave status 5xx", "has given status 5xx"),
     IncidentKind.NO_LEADER: ("had no quorum", ""),
     IncidentKind.REBOOT: ("rebooted", ""),
     IncidentKind.TASK_FAILED: ("had a task fail", ""),
     IncidentKind.OUT_OF_MEMORY: ("ran out of memory", ""),
 }
+
+
+def can_store(cluster: Cluster) -> bool:
+    return not is_older(cluster.release, "0.5.0")
 
 
 def record(tx: Tx, new: Incident) -> None:
@@ -42,7 +49,7 @@ def record(tx: Tx, new: Incident) -> None:
 
 def _repeats(tx: Tx, new: Incident, last_end: dt.datetime) -> bool:
     if new.kind not in FAILURES:
-        return abs(new.start - last_end) < _REPEAT
+        return new.start - last_end < _REPEAT
     service = tx.get(Service, new.subject)
     has_changed = service is not None and present(service).at > last_end
     return abs(new.start - last_end) < _REPEATED_FAILURE and not has_changed

@@ -10,9 +10,11 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
+from common.docker.image_reference import SHARED_HOST
 from common.histogram import Histogram
 from common.model.base import Model, Object
 from common.model.cluster import Cluster
+from common.model.deployment import Deployment
 from common.model.node import Node, NodeState
 from common.model.service import Service, ServiceSpec
 from common.model.stack import Stack
@@ -22,10 +24,13 @@ from manager.specs.revisions import present
 from manager.store.store import Event
 from manager.store.watch import Kinds
 
-KINDS: Kinds = frozenset({Cluster, Node, Service, Stack, Task, VolumeHome, VolumeRecord})
+KINDS: Kinds = frozenset(
+    {Cluster, Deployment, Node, Service, Stack, Task, VolumeHome, VolumeRecord}
+)
 AGE_MAX = dt.timedelta(hours=1)
 ENTRIES_MAX = 2000  # maximum number of entries, which need about 2 MB
 TEXT_MAX = 400  # maximum number of characters in the text of an entry
+_SPEC_CHANGED = "spec changed"
 _FAILED = (TaskState.FAILED, TaskState.REJECTED)
 
 _UPDATE_WORDS = {
@@ -102,6 +107,8 @@ class Timeline:
                         self._add(new, "service", new.service, "error", text)
             case VolumeRecord() if isinstance(old, VolumeRecord) and event.action == "update":
                 self._volume(new, old)
+            case Deployment() if event.action != "remove":
+                self._deployment(new, old if isinstance(old, Deployment) else None)
             case Stack():
                 if event.action != "remove":
                     verb = "created" if event.action == "create" else "deployed again"
@@ -143,6 +150,16 @@ class Timeline:
         for severity, text in said:
             self._add(new, "service", new.spec.name, severity, text)
 
+    def _deployment(self, new: Deployment, old: Deployment | None) -> None:
+        text = f"deployment {new.number}" + (new.by and f" by {new.by}")
+        text += f", a rollback to {new.rollback_to}" if new.rollback_to else ""
+        text += new.message and f": {new.message}"
+        applied = {step.name for step in old.steps if not step.is_held} if old else set()
+        for step in new.steps:
+            if step.is_changed and not step.is_held and step.name not in applied:
+                self._entries.pop((step.service_id, _SPEC_CHANGED, str(new.version.index)), None)
+                self._add(new, "service", step.name, "info", text, step.service_id)
+
     def _node(self, new: Node, old: Node | None, action: str) -> None:
         name = new.description.hostname or new.id
         said: list[tuple[str, str]] = []
@@ -175,7 +192,7 @@ class Timeline:
 
     def _add(
         self,
-        source: Node | Service | Stack | Task | VolumeHome | VolumeRecord,
+        source: Deployment | Node | Service | Stack | Task | VolumeHome | VolumeRecord,
         kind: str,
         name: str,
         severity: str,
@@ -227,14 +244,15 @@ def spec_changes(old: Service, new: Service) -> list[str]:
         said.append(f"scaled from {before} to {after} replicas")
     if not said:
         cause = present(new).cause
-        said.append("spec changed" + (f" by a {cause}" if cause == "rollback" else ""))
+        said.append(_SPEC_CHANGED + (f" by a {cause}" if cause == "rollback" else ""))
     return said
 
 
 def _image(spec: ServiceSpec) -> str:
     """Return the name of the service's image, without its digest."""
     container = spec.task_template.container_spec
-    return "" if container is None else container.image.partition("@")[0]
+    image = "" if container is None else container.image
+    return image.partition("@")[0].removeprefix(f"{SHARED_HOST}/")
 
 
 def _replicas(spec: ServiceSpec) -> int | None:

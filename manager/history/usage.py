@@ -10,7 +10,16 @@ import msgspec
 
 from common.errors import ShoalError
 from common.model.node import Node, NodeState
-from common.protocol.usage_history import LENGTH, OF_ROUTES, PATH, RouteTraffic, UsageSeries
+from common.protocol.usage_history import (
+    DAY_STEP_S,
+    LENGTH,
+    OF_DAY,
+    OF_ROUTES,
+    PATH,
+    STEP_S,
+    RouteTraffic,
+    UsageSeries,
+)
 from common.wire import rpc
 
 log = logging.getLogger(__name__)
@@ -29,7 +38,9 @@ async def usage_in_last_hour(
     Nodes that are down or do not answer in time are left out, and so are nodes with release 0.1.0.
     """
     query = f"?service={quote(service_id, safe='')}" if service_id else ""
-    return await _ask_all(client, nodes, query, UsageSeries)
+    found = await _ask_all(client, nodes, query, UsageSeries)
+    step_s = DAY_STEP_S if service_id.startswith(OF_DAY) else STEP_S  # 0.4.0 knows only the hour
+    return {id: series for id, series in found.items() if series.step_s == step_s}
 
 
 async def route_counters(
@@ -91,6 +102,7 @@ def total(series: Sequence[UsageSeries]) -> UsageSeries:
     last = max((one.last for one in series), default=0)
     return UsageSeries(
         last=last,
+        step_s=series[0].step_s if series else STEP_S,
         cpus=_sum([(last - one.last, one.cpus) for one in series]),
         memory=_sum([(last - one.last, one.memory) for one in series]),
     )

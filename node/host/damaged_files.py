@@ -18,6 +18,7 @@ _PLACES = (
     "swarm/*",
     "swarm/raft/timeline",
     "usage-history",
+    "usage-history-day",
     "volumes/*/*",
 )
 _SHOWN_MAX = 10

@@ -81,6 +81,10 @@ def test_waits_end_with_their_manager_and_the_next_one_is_used(cluster: Cluster)
     wait_until(has_new_leader, "another manager leads", 60)
     assert "ssh_slow" in laptop.shoal(*ways["tls"], "service", "rm", "ssh_slow")
     assert "tls_slow" in laptop.shoal(*ways["ssh"], "service", "rm", "tls_slow")
+    for way in ways:
+        with waiting.pop((way, "events")) as events:
+            assert any("service remove" in line for line in events.stdout)
+            events.terminate()
     for (_, command), process in waiting.items():
         said = process.communicate()[0]
         assert process.returncode == 1, said

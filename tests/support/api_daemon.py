@@ -87,6 +87,7 @@ def manager_on(store: Any, ids: Ids) -> Any:
         ),
         store=store,
         dispatcher=SimpleNamespace(
+            named_task=lambda _: None,
             execs=execs,
             runs=Runs(store, execs),
             local_volumes=asks,

@@ -177,6 +177,11 @@ class FakeEngine:
         self.signalled.discard(task_id)
         self._tell(task_id)
 
+    async def archived_logs(self, request: LogRequest) -> AsyncIterator[LogLine]:
+        """Yield nothing: a simulated log ends with its container."""
+        for line in list[LogLine]():
+            yield line
+
     async def logs(self, task_id: str, request: LogRequest) -> AsyncIterator[LogLine]:
         """Yield the lines of a container's log.
 

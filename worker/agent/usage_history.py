@@ -1,7 +1,7 @@
-"""Records the CPU and memory use of this node and its services in the last hour.
+"""Records the CPU and memory use of this node and its services in the last hour and day.
 
 Each node saves its own record in a file, which the daemon reads again after a restart. A service
-takes 2 KB in this record. The data of a service is deleted an hour after the end of its last task
+takes 4 KB in this record. The data of a service is deleted a day after the end of its last task
 on this node.
 """
 
@@ -16,10 +16,11 @@ from pathlib import Path
 
 import msgspec
 
-from common.asyncio_tasks import run_in_thread_shielded
+from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.clock import Clock
 from common.disk import files, stored
-from common.protocol.usage_history import LENGTH, STEP_S, UsageSeries
+from common.disk.disk_room import read_room
+from common.protocol.usage_history import DAY_STEP_S, LENGTH, OF_DAY, STEP_S, UsageSeries
 from worker.engine.container_usage import ContainerUsage
 from worker.engine.stats import available_memory, machine_cpu_ns, machine_memory
 
@@ -27,7 +28,7 @@ log = logging.getLogger(__name__)
 
 MACHINE = ""  # key for the use of the whole machine; the other keys are service ids
 SERVICE = "com.docker.swarm.service.id"
-SERVICES_MAX = 500  # maximum number of services that are recorded; 500 take 1 MB
+SERVICES_MAX = 500  # maximum number of services that are recorded; 500 take 2 MB
 # Number of steps between two saves of the history, which is one minute. A killed daemon loses the
 # steps since the last save.
 SAVE_STEPS = 4
@@ -43,11 +44,11 @@ def _checksum(last: int, series: dict[str, bytes]) -> int:
     return zlib.crc32(msgspec.msgpack.encode((last, series)))
 
 
-class Hour:
-    """The CPU and memory use of the machine and its services in the last hour. Does no I/O."""
+class Ring:
+    """The CPU and memory use of the machine and its services in LENGTH steps. Does no I/O."""
 
     def __init__(self) -> None:
-        self.last = 0  # time of the newest values, in steps of STEP_S seconds since 1970
+        self.last = 0  # time of the newest values, in steps since 1970
         # by service id: LENGTH values of CPU use, then LENGTH values of memory use
         self._series: dict[str, array[float]] = {}
 
@@ -75,8 +76,18 @@ class Hour:
         for name in [name for name, one in self._series.items() if all(map(math.isnan, one))]:
             del self._series[name]
 
+    def add_peaks(self, step: int, used: dict[str, tuple[float, float]]) -> None:
+        """Like `add`, but if `step` is already stored, it keeps the higher values."""
+        self.add(step, used)
+        for name in used.keys() & self._series.keys():
+            for place, value in zip(
+                (step % LENGTH, LENGTH + step % LENGTH), used[name], strict=True
+            ):
+                known = self._series[name][place]
+                self._series[name][place] = value if math.isnan(known) else max(known, value)
+
     def series(self, name: str) -> UsageSeries:
-        """Return the CPU and memory use of a service, or of the machine, in the last hour."""
+        """Return the CPU and memory use of a service, or of the machine."""
         values = self._series.get(name) or array("f", [math.nan]) * (2 * LENGTH)
         order = [number % LENGTH for number in range(self.last + 1, self.last + 1 + LENGTH)]
         return UsageSeries(
@@ -115,11 +126,13 @@ class UsageHistory:
         `measure` returns the usage of each running container. `path` is the file in which the
         history survives a restart of the daemon.
         """
-        self.hour = Hour()
+        self.hour = Ring()
+        self._day = Ring()
+        self._disk: tuple[int, int] | None = None
         self._measure = measure
         self._clock = clock
-        self._path = path
-        self._is_unread = False  # True: the file could not be read, so it is not overwritten
+        self._directory = path.parent
+        self._files = {path: self.hour, path.with_name(f"{path.name}-day"): self._day}
         # CPU time in nanoseconds up to the last measurement, by container id; "" is the whole
         # machine
         self._before: dict[str, int] = {}
@@ -127,11 +140,15 @@ class UsageHistory:
 
     def series(self, service_id: str) -> UsageSeries:
         """Return the usage of a service on this node in the last hour; "" means the machine."""
-        return self.hour.series(service_id)
+        if service_id.startswith(OF_DAY):
+            found = self._day.series(service_id.removeprefix(OF_DAY))
+            return msgspec.structs.replace(found, step_s=DAY_STEP_S)
+        return msgspec.structs.replace(self.hour.series(service_id), disk=self._disk)
 
     async def run(self) -> None:
         """Measure the usage every STEP_S seconds, until cancelled."""
-        await run_in_thread_shielded(self._load)
+        for path in list(self._files):
+            await run_in_thread_shielded(self._load, path)
         try:
             while True:
                 now = self._clock.now().timestamp()
@@ -139,13 +156,16 @@ class UsageHistory:
                 # The timer can fire a little early, which must not count as the previous step.
                 step = int((self._clock.now().timestamp() + 1) // STEP_S)
                 try:
-                    self.hour.add(step, self._rates(await self._measure()))
+                    self.hour.add(step, used := self._rates(await self._measure()))
+                    self._day.add_peaks(step * STEP_S // DAY_STEP_S, used)
+                    room = await read_in_thread(read_room, self._directory)
+                    self._disk = room.total - room.free, room.total
                 except OSError as error:
                     log.warning("cannot measure the CPU and memory use: %s", error)
                 if step % SAVE_STEPS == 0:
-                    await run_in_thread_shielded(self._save, self.hour.pack())
+                    await self._save()
         finally:
-            await run_in_thread_shielded(self._save, self.hour.pack())
+            await self._save()
 
     def _rates(self, usages: Sequence[ContainerUsage]) -> dict[str, tuple[float, float]]:
         """Return how many CPUs and how much memory each service uses, by service id.
@@ -171,28 +191,29 @@ class UsageHistory:
         self._before, self._before_ns = cpu_ns, now_ns
         return found
 
-    def _load(self) -> None:
+    def _load(self, path: Path) -> None:
         try:
             try:
-                if data := self._path.read_bytes():
-                    self.hour.unpack(data)
+                if data := path.read_bytes():
+                    self._files[path].unpack(data)
                 else:  # a power failure can leave it so
-                    log.info("%s is empty: the charts of the last hour start again", self._path)
+                    log.info("%s is empty: the charts start again", path)
             except (ValueError, msgspec.MsgspecError) as error:
-                stored.put_aside(self._path, error, "The charts of the last hour start again.")
+                stored.put_aside(path, error, "The charts start again.")
         except FileNotFoundError:
             pass
         except OSError as error:
-            log.warning("the usage of the last hour, in %s, cannot be read: %s", self._path, error)
-            self._is_unread = True
+            log.warning("the past usage, in %s, cannot be read: %s", path, error)
+            del self._files[path]  # so it is not overwritten
 
-    def _save(self, data: bytes) -> None:
-        if self._is_unread:
-            return
-        try:
-            files.replace(self._path, data, sync=False, mode=0o600)
-        except OSError as error:
-            log.warning("cannot write %s: %s", self._path, error.strerror)
+    async def _save(self) -> None:
+        for path, ring in self._files.items():
+            try:
+                await run_in_thread_shielded(
+                    files.replace, path, ring.pack(), sync=False, mode=0o600
+                )
+            except OSError as error:
+                log.warning("cannot write %s: %s", path, error.strerror)
 
 
 def _value(number: float) -> float | None:

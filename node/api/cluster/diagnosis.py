@@ -13,7 +13,7 @@ from common.model.alert import Incident
 from common.model.caller import acting_as, restricted_caller
 from common.model.node import Node
 from common.model.service import Service
-from common.protocol.usage_history import STEP_S, UsageSeries
+from common.protocol.usage_history import OF_DAY, UsageSeries
 from node.api.cluster.services import leading_manager
 from node.api.server import params
 from node.api.server.backend import Backend
@@ -105,19 +105,21 @@ class DiagnosisRoutes:
         """Return the CPUs and memory in use in the last hour, one value for every 15 seconds.
 
         With `service`, the values are sums over the tasks of that service. Otherwise, return one
-        series of values for each node, by node id. Nodes that do not answer are left out.
+        series of values for each node, by node id. Nodes that do not answer are left out. With
+        `day`, the values are the peaks of every 6 minutes in the last day.
         """
         # Imported on first use, because only managers need it.
         from manager.history.usage import total
 
         manager = leading_manager(self._daemon)
         view, service = manager.store.view(), request.query.get("service", "")
+        span = OF_DAY if params.flag(request, "day") else ""
         if not service:
-            found = await manager.usage_of(view.find(Node))
+            found = await manager.usage_of(view.find(Node), span)
             return json_response({id: _shown(series) for id, series in found.items()})
         wanted = manager.api.services.get(service)
         # Any node may have run tasks that are deleted by now.
-        found = await manager.usage_of(view.find(Node), wanted.id)
+        found = await manager.usage_of(view.find(Node), span + wanted.id)
         return json_response(_shown(total([*found.values()])))
 
     async def watch(self, request: web.Request) -> web.StreamResponse:
@@ -186,5 +188,11 @@ def _visible(manager: "Manager", events: "list[Event]") -> "list[Event]":
 
 
 def _shown(series: UsageSeries) -> dict[str, object]:
-    end = dt.datetime.fromtimestamp(series.last * STEP_S, dt.UTC)
-    return {"End": end, "StepSeconds": STEP_S, "CPUs": series.cpus, "MemoryBytes": series.memory}
+    end = dt.datetime.fromtimestamp(series.last * series.step_s, dt.UTC)
+    return {
+        "End": end,
+        "StepSeconds": series.step_s,
+        "DiskBytes": series.disk,
+        "CPUs": series.cpus,
+        "MemoryBytes": series.memory,
+    }

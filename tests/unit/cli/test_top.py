@@ -115,7 +115,7 @@ def test_top_survives_a_broken_connection(monkeypatch: pytest.MonkeyPatch) -> No
             return "q" if len(footers) > 1 else ""
 
     monkeypatch.setattr(top, "read_state", read)
-    top._watch(None, Terminal(), 0)  # type: ignore[arg-type]
+    top._watch(top.Client("unix:///none"), Terminal(), 0)  # type: ignore[arg-type]
     assert footers[1] == "connection closed"
 
 

@@ -11,16 +11,18 @@ from msgspec.structs import replace
 from common.ids import Ids
 from common.model.access import AccessRole, Caller
 from common.model.alert import Incident, IncidentKind
-from common.model.extension_labels import STACK
+from common.model.extension_labels import ROUTE, STACK
 from common.model.node import Node, NodeState, NodeStatus
 from common.model.task import Task, TaskState
+from common.protocol.usage_history import RouteTraffic
 from common.reasons import Reason
 from manager.access.scope import ScopedView
 from manager.diagnosis.crash_problems import crash_problems
 from manager.dispatcher import node_status
-from manager.history import incidents
+from manager.history import incidents, route_incidents
 from manager.history.incident_watch import IncidentWatch
 from manager.history.last_leader import Gap
+from manager.routes.traffic import Traffic
 from manager.store.store import Store
 from tests.support import build
 from tests.support.loops import Loops
@@ -163,3 +165,18 @@ async def test_a_noisy_stack_displaces_only_its_own_incidents_and_all_expire(wor
     assert "m1 was silent for 5 s" in world.lines()
     await world.write(lambda tx: incidents.prune(tx, now() + incidents.AGE_MAX))
     assert not world.lines()
+
+
+async def test_lasting_errors_of_a_route_are_one_incident(world: World):
+    await world.put(replace(WEB, spec=replace(WEB.spec, labels={ROUTE: "shop.test:80"})))
+    traffic = Traffic()
+    async with asyncio.TaskGroup() as group:
+        task = group.create_task(route_incidents.run(world.store, traffic, LoopClock(), world.ids))
+        for n in range(40):
+            sums = RouteTraffic(
+                route="shop.test", requests=9 * n, errors=9 * min(n, 15), latency_s=0
+            )
+            traffic.record({"m1": [sums]}, {"shop.test"}, now())
+            await asyncio.sleep(10)
+        task.cancel()
+    assert world.lines() == {"shop_web gave status 5xx for 150 s: shop.test"}

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from common.model.deployment import Deployment, Step
 from common.model.node import NodeState
 from common.model.service import UpdateStatus
 from common.model.task import TaskState
@@ -69,6 +70,15 @@ async def test_the_timeline_records_the_changes_of_a_service(store, timeline):
         ("error", "service", "web", "update paused: task 1 failed"),
         ("info", "service", "web", "removed"),
     ]
+
+
+async def test_a_change_by_a_deployment_has_its_number_and_message(store, timeline):
+    await put(store, web := build.service("web"))
+    step = Step(name="web", is_changed=True, applied_at=LoopClock().now(), service_id=web.id)
+    made = Deployment(id="d", stack="s", number=7, state="running", steps=(step,), message="a1b2")
+    await put(store, replace(web, spec=replace(web.spec, labels={"a": "b"})), made)
+    await put(store, replace(made, state="succeeded"))
+    assert entries_of(timeline)[1:] == [("info", "service", "web", "deployment 7: a1b2")]
 
 
 async def test_the_stored_state_of_a_volume_move_is_not_shown_as_a_service(store, timeline):

@@ -13,11 +13,11 @@ from common.protocol.usage_history import LENGTH, STEP_S, UsageSeries
 from manager.history.usage import total
 from node.host import damaged_files
 from tests.support.memory_proposer import LoopClock
-from worker.agent.usage_history import SERVICES_MAX, Hour, UsageHistory
+from worker.agent.usage_history import SERVICES_MAX, Ring, UsageHistory
 
 
 def test_the_newest_value_of_a_usage_series_is_last():
-    hour = Hour()
+    hour = Ring()
     hour.add(1000, {"": (0.5, 100.0)})
     hour.add(1001, {"": (1.5, 200.0), "web": (0.25, 50.0)})
     hour.add(1004, {"": (2.0, 300.0)})
@@ -31,7 +31,7 @@ def test_the_newest_value_of_a_usage_series_is_last():
 
 
 def test_usage_of_a_service_is_forgotten_after_an_hour():
-    hour = Hour()
+    hour = Ring()
     hour.add(1000, {"web": (1.0, 1.0)})
     hour.add(1000 + LENGTH - 1, {"": (1.0, 1.0)})
     assert hour.series("web").cpus[0] == 1.0
@@ -41,14 +41,14 @@ def test_usage_of_a_service_is_forgotten_after_an_hour():
 
 
 def test_the_usage_history_restarts_if_the_clock_is_set_back():
-    hour = Hour()
+    hour = Ring()
     hour.add(1000, {"": (1.0, 1.0)})
     hour.add(400, {"": (2.0, 2.0)})
     assert (hour.last, hour.series("").cpus[-2:]) == (400, (None, 2.0))
 
 
 def test_the_usage_history_is_kept_across_a_restart():
-    hour, next_hour = Hour(), Hour()
+    hour, next_hour = Ring(), Ring()
     hour.add(1000, {"web": (1.0, 1.0)})
     next_hour.unpack(hour.pack())
     next_hour.add(1002, {"web": (3.0, 1.0)})
@@ -58,18 +58,18 @@ def test_the_usage_history_is_kept_across_a_restart():
 
 
 def test_a_flipped_bit_never_changes_the_usage_history():
-    hour = Hour()
+    hour = Ring()
     hour.add(1000, {"web": (1.0, 1.0)})
     data = hour.pack()
     for at in range(len(data)):
-        read = Hour()
+        read = Ring()
         with contextlib.suppress(ValueError, msgspec.MsgspecError):
             read.unpack(data[:at] + bytes([data[at] ^ 0x10]) + data[at + 1 :])
             assert read.pack() == data
 
 
 def test_the_usage_history_has_a_maximum_number_of_services():
-    hour = Hour()
+    hour = Ring()
     hour.add(1, {f"s{number}": (1.0, 1.0) for number in range(SERVICES_MAX + 100)})
     assert len(hour.pack()) < (SERVICES_MAX + 2) * (LENGTH * 8 + 20)
 
@@ -95,7 +95,7 @@ async def test_a_history_that_cannot_be_used_is_not_overwritten(tmp_path, is_rea
         async with asyncio.timeout(1):
             await UsageHistory(None, LoopClock(), path).run()
     if is_readable:
-        [aside] = set(tmp_path.iterdir()) - {path}
+        [aside] = tmp_path.glob("*.damaged")
         assert aside.read_bytes() == b"damaged"
         assert str(aside) in damaged_files.warnings(tmp_path)[0]
     else:
@@ -122,6 +122,8 @@ async def test_a_timer_that_fires_early_leaves_no_gap(tmp_path, monkeypatch):
     with pytest.raises(EOFError):
         await history.run()
     assert None not in history.series("").memory[-3:]
+    assert history.series("day:").memory[-1] == max(history.series("").memory[-3:])
+    assert 0 < history.series("").disk[0] <= history.series("").disk[1]
 
 
 async def test_the_history_continues_after_a_failed_measurement(tmp_path):

@@ -1,0 +1,60 @@
+"""Records the times in which the visitors of a service kept getting status 5xx."""
+
+import asyncio
+import datetime as dt
+
+from msgspec.structs import replace
+
+from common.clock import Clock
+from common.ids import Ids
+from common.model import routes
+from common.model.alert import Incident, IncidentKind
+from common.model.cluster import Cluster
+from common.model.service import Service
+from common.model.task import stack_of
+from manager.history import incidents
+from manager.routes.listing import routes_of
+from manager.routes.traffic import STEP, WINDOW, Traffic
+from manager.store.store import Store, Tx, View
+
+
+async def run(store: Store, traffic: Traffic, clock: Clock, ids: Ids) -> None:
+    """Run on the leader until cancelled. Raises the errors of the store."""
+
+    def write(tx: Tx) -> None:
+        for one in changes(tx, traffic, clock.now(), ids):
+            incidents.record(tx, one)
+        incidents.prune(tx, clock.now())
+
+    while True:
+        await asyncio.sleep(STEP.total_seconds())
+        if changes(store.view(), traffic, clock.now(), ids):
+            await store.update(write)
+
+
+def changes(view: View, traffic: Traffic, now: dt.datetime, ids: Ids) -> list[Incident]:
+    """Return the incidents that begin or end now."""
+    if not all(map(incidents.can_store, view.all(Cluster))):
+        return []
+    failing = {
+        service.id: Incident(
+            id=ids.new(),
+            kind=IncidentKind.SERVER_ERRORS,
+            subject=service.id,
+            name=service.spec.name,
+            stack=stack_of(service.spec.labels, service.spec.task_template),
+            start=errors.at,
+            detail=route.name,
+        )
+        for service in view.find(Service, routed=True)
+        for route in routes_of(service)
+        if route.check != routes.CHECK_OFF
+        and (errors := traffic.lasting_errors(route.name, now - WINDOW, now))
+    }
+    ended = []
+    for one in view.all(Incident):
+        is_open = one.kind is IncidentKind.SERVER_ERRORS and one.end is None
+        if is_open and failing.pop(one.subject, None) is None:
+            bad = (step.at + STEP for step in traffic.samples.get(one.detail, ()) if step.errors)
+            ended.append(replace(one, end=max(bad, default=now)))
+    return [*failing.values(), *ended]
