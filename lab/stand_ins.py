@@ -1,4 +1,4 @@
-"""Builds stand-ins for the public images that `examples/shop` names, without a registry.
+"""Builds stand-ins for the public images of `examples/shop` and the tests, without a registry.
 
 A stand-in has the real program from this computer's Debian package, whatever its version, on top
 of busybox. It has the paths, users, variables and stop signal of the public image, as far as the
@@ -31,6 +31,15 @@ http {
     access_log /dev/stdout;
     include /etc/nginx/conf.d/*.conf;
 }
+"""
+_FPM_CONF = """[global]
+error_log = /proc/self/fd/2
+[www]
+user = root
+listen = 0.0.0.0:${PORT}
+pm = static
+pm.max_children = 2
+clear_env = no
 """
 _REDIS_ENTRYPOINT = f"""#!/bin/sh
 set -e
@@ -89,7 +98,7 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True):
 
 def shop() -> list[Path]:
     """Return the archives of all images of `examples/shop`. Raises LabError."""
-    return [cached(recipe(), cache_directory()) for recipe in (nginx, _python, postgres, _redis)]
+    return [cached(recipe(), cache_directory()) for recipe in (nginx, _python, postgres, redis)]
 
 
 def cache_directory() -> Path:
@@ -183,7 +192,7 @@ def postgres() -> Recipe:
     )
 
 
-def _redis() -> Recipe:
+def redis() -> Recipe:
     programs = [_installed(f"usr/bin/redis-{name}", "redis-server") for name in ("server", "cli")]
     return Recipe(
         name="redis:7",
@@ -197,6 +206,22 @@ def _redis() -> Recipe:
             "ExposedPorts": {"6379/tcp": {}},
             "Volumes": {"/data": {}},
         },
+    )
+
+
+def php() -> Recipe:
+    cli = _installed("usr/bin/php", "php-fpm")
+    fpm = _installed("usr/sbin/php-fpm[0-9]*", "php-fpm")
+    return Recipe(
+        name="php:8-fpm",
+        programs=[cli, fpm],
+        data=[_installed("usr/share/zoneinfo/UTC", "tzdata")],
+        written={
+            "usr/local/bin/php-fpm": File(link=str(fpm)),
+            "etc/php-fpm.conf": File(_FPM_CONF.encode()),
+            "etc/php.ini": File(b"display_errors = off\nlog_errors = on\n"),
+        },
+        config={"Env": ["PATH=/usr/local/bin:/usr/bin:/bin", "PHPRC=/etc", "PORT=9000"]},
     )
 
 

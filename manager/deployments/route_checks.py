@@ -93,11 +93,13 @@ class RouteChecks:
                     probes[scope] = group.create_task(self._record_baseline(view, scope))
 
     async def _record_baseline(self, view: View, scope: str) -> None:
-        every = all_routes(view)
-        others = {one.name for one in every if _scope(one.service) != scope}
+        own = statuses(view, (one for one in all_routes(view) if _scope(one.service) == scope))
+        if not own:
+            return
+        found = await tried(view, representatives(own), self._own_id)
+        others = {one.name for one in all_routes(self._store.view())} - {one.name for one in own}
         self._worked = {name: did for name, did in self._worked.items() if name in others}
-        own = representatives(statuses(view, (one for one in every if one.name not in others)))
-        for one in await tried(view, own, self._own_id) if own else ():
+        for one in found:
             if one.answer not in ("", routes.NO_ROUTE):
                 self._worked[one.name] = one.works
 

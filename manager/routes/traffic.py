@@ -63,6 +63,8 @@ class Traffic:
         bad = [one.at for one in steps if one.errors >= SHARE_MIN * one.requests]
         if len(bad) < STEPS_MIN or now - (bad[-1] + STEP) > RECENT:
             return None
+        if sum(one.requests for one in steps if one.at > bad[-1]) >= ERRORS_MIN / SHARE_MIN:
+            return None  # a busy route shows its recovery sooner
         steps = [one for one in steps if one.at >= bad[0]]
         requests, errors = sum(one.requests for one in steps), sum(one.errors for one in steps)
         is_enough = errors >= max(ERRORS_MIN, SHARE_MIN * requests)

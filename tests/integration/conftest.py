@@ -30,6 +30,7 @@ LONG = (
     "test_real_deployments.py",
     "test_unchanged_projects.py",
     "test_chaos.py",
+    "test_broken_sites.py",
     "test_cluster_formation.py",
     "test_docker_cli.py",
     "test_shop.py",
