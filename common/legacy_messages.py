@@ -73,6 +73,14 @@ _NODES = {
     "(.*; )?a disk is full": Reason.DISK_FULL,
     "two machines have one identity": Reason.NODE_CLONED,
 }
+_CERTIFICATES = {
+    r".*\(status 52[56]\)$": Reason.CDN_NEEDS_TLS,
+    r".*\(status 52[123]\)$": Reason.CDN_CANNOT_CONNECT,
+    "the name .* refuses the challenge": Reason.CHALLENGE_REFUSED,
+    "the name .* redirects the challenge": Reason.CHALLENGE_REDIRECTED,
+    "the name ": Reason.WRONG_ADDRESS,
+    "the authority's rate limit": Reason.RATE_LIMITED,
+}
 # Docker Engine, from which `shoal migrate` reads, has some of these texts, too.
 _API_ERRORS = {
     "404 .*page not found|409 .*has an earlier release": Reason.UNKNOWN_ROUTE,
@@ -108,6 +116,10 @@ def update_reason(message: str) -> Reason:
 def node_reason(message: str) -> Reason:
     """Decode the message of a node's status, or one of its warnings."""
     return _first_match(_NODES, message)
+
+
+def certificate_reason(status: str) -> Reason:
+    return _first_match(_CERTIFICATES, status)
 
 
 def error_reason(status: int, message: str) -> Reason:

@@ -68,6 +68,14 @@ class Reason(enum.StrEnum):
     DISK_FULL = enum.auto()
     MANAGER_PAUSED = enum.auto()  # its disk is full, too
 
+    # Certificates
+    WRONG_ADDRESS = enum.auto()  # the name does not lead to this cluster
+    CHALLENGE_REFUSED = enum.auto()
+    CHALLENGE_REDIRECTED = enum.auto()
+    CDN_NEEDS_TLS = enum.auto()
+    CDN_CANNOT_CONNECT = enum.auto()
+    RATE_LIMITED = enum.auto()
+
     # Errors of the API
     NO_LEADER = enum.auto()
     UNKNOWN_ROUTE = enum.auto()  # to the daemon, or to the leader to which it forwards

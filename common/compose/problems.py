@@ -15,6 +15,8 @@ class Problems:
     def __init__(self) -> None:
         self.notes: dict[str, None] = {}  # used as an ordered set
         self.details: set[str] = set()  # the notes that need no action
+        # The notes that say that a deployment may run other code or values than expected
+        self.urgent: set[str] = set()
         self.has_invalid_values = False  # if not, the problems still leave a valid spec
         self._lines: dict[str, None] = {}
         self._places: list[tuple[str, Mapping[Keys, int]]] = []
@@ -33,9 +35,11 @@ class Problems:
         place, where = self._place(keys), path(keys)
         self._lines[f"{place}: {where}: {text}" if where else f"{place}: {text}"] = None
 
-    def note(self, keys: Keys, text: str) -> None:
+    def note(self, keys: Keys, text: str, *, is_urgent: bool = False) -> None:
         """Add a note: the file can be deployed, but may not do what its author expects."""
         self.notes[_with_path(keys, text)] = None
+        if is_urgent:
+            self.urgent.add(_with_path(keys, text))
 
     def detail(self, keys: Keys, text: str) -> None:
         """Add a note that needs no action, and so is only shown on request."""

@@ -302,7 +302,7 @@ def evaluate_env(
     """Return the variables that these lines set. Raises Invalid."""
     found = env_files.evaluate(lines, outside, earlier)
     for note in found.notes:
-        problems.note((), note)
+        problems.note((), note, is_urgent=True)  # each is about a value that has lost a part
     return found.values
 
 
@@ -399,7 +399,7 @@ class _Loader:
         self._files.origins[filled.origin] = None
         for name in missing:
             why = f"variable {name} is not set: it is empty (write ${{{name}:-}} to say so)"
-            self._problems.note((), why)
+            self._problems.note((), why, is_urgent=True)
         return filled
 
     def _included(self, wish: Section, directory: Path, above: tuple[Path, ...]) -> Tree:

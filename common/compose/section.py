@@ -49,9 +49,9 @@ class Section:
         remark = unset_variable(self._values.get(str(name)))
         self.problems.add((*self.keys, name), text + remark)
 
-    def note(self, name: str | int, text: str) -> None:
+    def note(self, name: str | int, text: str, *, is_urgent: bool = False) -> None:
         """Add a note about the value of `name`."""
-        self.problems.note((*self.keys, name), text)
+        self.problems.note((*self.keys, name), text, is_urgent=is_urgent)
 
     def detail(self, name: str | int, text: str) -> None:
         """Add a note about the value of `name` that needs no action."""

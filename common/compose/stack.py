@@ -196,7 +196,7 @@ class _Stack:
                 self.builds[f"{self._name}_{name}"] = first
             elif name in pulled:
                 why = f"as {pulled[name]}; nodes get {image}, whatever your sources are"
-                section.note("build", f"is not built without --build, {why}")
+                section.note("build", f"is not built without --build, {why}", is_urgent=True)
 
     def _default_images(self, service: str) -> set[str]:
         """Return the names that versions of Compose give to a build without `image`."""

@@ -5,7 +5,9 @@ Both contain private keys, which the API never returns. Only `manager/certificat
 
 import datetime as dt
 
+from common import legacy_messages, reasons
 from common.model.base import ZERO_TIME, Model, Object
+from common.reasons import Cause
 
 # For GET CHALLENGE_PATH + TOKEN on port 80, each proxy answers TOKEN.THUMBPRINT, unless the host's
 # certificate is the user's own.
@@ -81,6 +83,12 @@ class Certificate(Object, frozen=True, kw_only=True):
     renew_at: dt.datetime = ZERO_TIME
     ask_at: dt.datetime = ZERO_TIME  # when to ask the authority if it wants an earlier renewal
     attempts: Attempts = Attempts()
+    reason_code: str = ""  # of `status`, unless that is empty; earlier releases do not keep it
+
+    @property
+    def cause(self) -> Cause:
+        known = reasons.parse(self.reason_code)
+        return Cause(known or legacy_messages.certificate_reason(self.status), self.status)
 
     def __repr__(self) -> str:
         return f"Certificate(id={self.id!r}, status={self.status!r})"

@@ -82,7 +82,7 @@ def shown(view: View, routed: RoutedHost, now: dt.datetime) -> ShownCertificate:
         services=tuple(service.spec.name for service in routed.services),
         state=state,
         reason=found.status if state == "failing" else "",
-        remedy=str(remedy(routed.host, found.status)) if state == "failing" else "",
+        remedy=str(remedy(routed.host, found.cause)) if state == "failing" else "",
         secret=routed.secret,
         not_before=found.not_before if has_one else None,
         not_after=found.not_after if has_one else None,

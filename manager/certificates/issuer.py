@@ -13,6 +13,7 @@ from common.clock import Clock
 from common.errors import Unavailable
 from common.model.certificates import ACCOUNT_ID, AcmeAccount, Certificate
 from common.model.service import Service
+from common.reasons import Cause
 from manager.certificates import schedule
 from manager.certificates.authority import Authority, Failure, Issued, Pending, Placed
 from manager.certificates.hosts import routed_hosts
@@ -37,7 +38,7 @@ class Issuer:
         store: Store,
         clock: Clock,
         authority: Authority,
-        probe: Callable[[str, str], Awaitable[str]],
+        probe: Callable[[str, str], Awaitable[Cause]],
     ) -> None:
         self._store = store
         self._clock = clock
@@ -146,7 +147,8 @@ class Issuer:
         if trouble:
             now = self._clock.now()
             self._failing[host] = self._failing.get(host, (now, now))[0], now
-            await self._change(host, lambda old, _: replace(old, status=trouble))
+            text, code = trouble.text, trouble.reason.value
+            await self._change(host, lambda old, _: replace(old, status=text, reason_code=code))
         elif self._failing.pop(host, None):
             await self._change(host, lambda old, _: replace(old, status=""))
         return not trouble

@@ -1,7 +1,4 @@
-"""Checks that a host name leads to this cluster, in the way that the authority will.
-
-`manager/certificates/remedies.py` recognizes the texts of this module.
-"""
+"""Checks that a host name leads to this cluster, in the way that the authority will."""
 
 import asyncio
 from collections.abc import Mapping
@@ -10,6 +7,7 @@ from yarl import URL
 
 from common.model.certificates import PROBE_PATH
 from common.printable import printable
+from common.reasons import NO_CAUSE, Cause, Reason
 from manager.certificates.lookup import NoAddress, addresses_of
 from manager.certificates.redirects import CDN_NO_TLS, CDN_UNREACHED, Reply, follow
 
@@ -18,19 +16,19 @@ ADDRESSES_MAX = 16
 _REFUSALS = (401, 403, 429)
 
 
-async def probe(host: str, answer: str) -> str:
-    """Return why an order for `host` would fail, or "" if the name gives this cluster's answer."""
+async def probe(host: str, answer: str) -> Cause:
+    """Return why an order for `host` would fail, unless the name gives this cluster's answer."""
     try:
         addresses = (await addresses_of(host))[:ADDRESSES_MAX]
     except NoAddress as error:
-        return f"the name has no address in DNS ({error})"
+        return Cause(Reason.WRONG_ADDRESS, f"the name has no address in DNS ({error})")
     url = URL.build(scheme="http", host=host, path=PROBE_PATH)
     # Each proxy answers the challenge for any name, so a redirect may lead to another one.
     asked = (follow("GET", url, address, DEADLINE_S, lambda _: True) for address in addresses)
     return verdict(dict(zip(addresses, await asyncio.gather(*asked), strict=True)), answer)
 
 
-def verdict(replies: Mapping[str, Reply], answer: str) -> str:
+def verdict(replies: Mapping[str, Reply], answer: str) -> Cause:
     """Judge the replies of a name's addresses.
 
     The authority may choose any address, so a stranger among them is a fault. A silent one is not:
@@ -43,28 +41,39 @@ def verdict(replies: Mapping[str, Reply], answer: str) -> str:
     }
     loud = {at: reply for at, reply in wrong.items() if reply.status not in (0, *CDN_UNREACHED)}
     if not loud and len(wrong) < len(replies):
-        return ""
+        return NO_CAUSE
     causes = {address: _cause(reply) for address, reply in (loud or wrong).items()}
     first = next(iter(causes.values()))
-    return f"the name leads to {', '.join(at for at in causes if causes[at] == first)}, {first}"
+    addresses = ", ".join(at for at in causes if causes[at] == first)
+    return Cause(first.reason, f"the name leads to {addresses}, {first.text}")
 
 
-def _cause(reply: Reply) -> str:
+def _cause(reply: Reply) -> Cause:
     if reply.status in CDN_NO_TLS:
-        return (
+        return Cause(
+            Reason.CDN_NEEDS_TLS,
             "a CDN that passes the challenge on by HTTPS, and wants a valid certificate for that "
-            f"(status {reply.status})"
+            f"(status {reply.status})",
         )
     if reply.status in CDN_UNREACHED:
-        return f"a CDN that cannot reach the cluster (status {reply.status})"
+        return Cause(
+            Reason.CDN_CANNOT_CONNECT,
+            f"a CDN that cannot reach the cluster (status {reply.status})",
+        )
     if reply.status in _REFUSALS:
-        return f"which refuses the challenge (status {reply.status})"
+        return Cause(
+            Reason.CHALLENGE_REFUSED, f"which refuses the challenge (status {reply.status})"
+        )
     if reply.is_endless:
-        return "which redirects the challenge endlessly"
+        return Cause(Reason.CHALLENGE_REDIRECTED, "which redirects the challenge endlessly")
     if reply.location is not None:
         end = "" if reply.status else ", where nothing answers"
-        return f"which redirects the challenge to {_shown(reply.location)}{end}"
-    return "which is not this cluster" if reply.status else "where nothing answers on port 80"
+        return Cause(
+            Reason.CHALLENGE_REDIRECTED,
+            f"which redirects the challenge to {_shown(reply.location)}{end}",
+        )
+    text = "which is not this cluster" if reply.status else "where nothing answers on port 80"
+    return Cause(Reason.WRONG_ADDRESS, text)
 
 
 def _shown(url: URL) -> str:

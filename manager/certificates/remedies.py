@@ -3,34 +3,35 @@
 import re
 
 from common.model.remedy import OR, Words, command
+from common.reasons import Cause, Reason
 
 _NO_PROBE = command("certificate", "enable", "--no-probe")
 _EXEMPT = "exempt /.well-known/acme-challenge/ from the CDN's"
 ORIGIN = "let the CDN's records name only running nodes, and open their ports 80 and 443 to it"
 
 
-def remedy(host: str, reason: str) -> Words:
-    # The first that matches counts. Let's Encrypt ends its text with the status that it got.
-    remedies: dict[str, Words] = {
-        r"(\(status |: )52[56]\)?$": (
+def remedy(host: str, cause: Cause) -> Words:
+    reason = cause.reason
+    # matches text: Let's Encrypt's, which ends with the status that it got
+    if found := re.search(r": 52([12356])$", cause.text):
+        reason = Reason.CDN_NEEDS_TLS if found[1] in "56" else Reason.CDN_CANNOT_CONNECT
+    remedies: dict[Reason, Words] = {
+        Reason.CDN_NEEDS_TLS: (
             'switch off the CDN\'s redirect to HTTPS ("Always Use HTTPS" at Cloudflare), because '
             "the cluster redirects by itself"
             + OR
             + "use a certificate of the CDN with shoal.route.cert"
         ),
-        r"(\(status |: )52[123]\)?$": ORIGIN,
-        r"^the name .* refuses the challenge": (
+        Reason.CDN_CANNOT_CONNECT: ORIGIN,
+        Reason.CHALLENGE_REFUSED: (
             f"{_EXEMPT} logins, firewall rules and bot checks, or correct the DNS records of "
             f"{host}; if only the cluster is refused: " + _NO_PROBE
         ),
-        r"^the name .* redirects the challenge": (
-            f"{_EXEMPT} redirects, or correct the DNS records of {host}"
-        ),
-        r"^the name ": (
+        Reason.CHALLENGE_REDIRECTED: (f"{_EXEMPT} redirects, or correct the DNS records of {host}"),
+        Reason.WRONG_ADDRESS: (
             f"let all A and AAAA records of {host} name nodes of this cluster, and open their port "
             "80; or, if only the cluster cannot reach its address: " + _NO_PROBE
         ),
-        r"^the authority's rate limit": "wait for the next attempt",
-        r"": "fix the cause, then: " + command("certificate", "renew", host),
+        Reason.RATE_LIMITED: "wait for the next attempt",
     }
-    return next(words for pattern, words in remedies.items() if re.search(pattern, reason))
+    return remedies.get(reason, "fix the cause, then: " + command("certificate", "renew", host))

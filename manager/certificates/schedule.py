@@ -14,6 +14,7 @@ import enum
 from msgspec.structs import replace
 
 from common.model.certificates import AcmeAccount, Attempts, Certificate, Order
+from common.reasons import Reason
 from manager.certificates.authority import Advised, Failure, Issued, Pending, Placed
 
 SECOND = dt.timedelta(seconds=1)
@@ -154,7 +155,8 @@ def _failed(
     limited_until = now + _limit(failure)
     retry_at = max(now + _pause(attempts), limited_until)
     attempts = replace(attempts, retry_at=retry_at, limited_until=limited_until)
-    return replace(certificate, status=failure.text, attempts=attempts)
+    reason = Reason.RATE_LIMITED if failure.pause_s else Reason.OTHER
+    return replace(certificate, status=failure.text, reason_code=reason.value, attempts=attempts)
 
 
 def _pause(attempts: Attempts) -> dt.timedelta:

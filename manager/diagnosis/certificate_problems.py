@@ -3,7 +3,7 @@
 import datetime as dt
 from collections.abc import Iterator, Sequence
 
-from common.model.certificates import ACCOUNT_ID, AcmeAccount
+from common.model.certificates import ACCOUNT_ID, AcmeAccount, Certificate
 from common.model.remedy import OR, command
 from common.model.service import Service
 from manager.certificates import remedies, schedule
@@ -29,8 +29,8 @@ def certificate_problems(view: View, now: dt.datetime) -> Iterator[Problem]:
         text = f"{one.host} has no certificate"
         if end is not None:
             text = f"the certificate of {one.host} {'ends' if now < end else 'ended'} on {_at(end)}"
-        if one.state == "failing":
-            reason, remedy = one.reason, remedies.remedy(one.host, one.reason)
+        if one.state == "failing" and (stored := view.get(Certificate, one.host)):
+            reason, remedy = one.reason, remedies.remedy(one.host, stored.cause)
         elif one.state == "own" and end is not None and is_urgent:
             reason = f"it is in secret {one.secret}, which the cluster does not renew"
             remedy = "store a new one: " + command("secret", "update", one.secret, "FILE")

@@ -110,6 +110,7 @@ def cause_in(errors: str) -> tuple[Cause, str]:
     lines = [line.strip() for line in errors.splitlines() if line.strip()]
     for cause in _CAUSES:
         for line in lines:
+            # matches text: restic's
             if re.search(cause.pattern, line, re.IGNORECASE):
                 return cause, "" if cause is MISSING else line
     return UNKNOWN, " ".join(lines)[-_DETAIL_MAX:]

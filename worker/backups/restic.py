@@ -87,8 +87,10 @@ class Restic:
         output = await self._run(command)
         # restic leaves out what it cannot read, and still exits with 0.
         for line in output.warnings.splitlines():
+            # matches text: restic's
             if line.startswith("could not load snapshots"):
                 raise ResticFailed(failures.cause_in(line)[0], self.repository.address, line)
+            # matches text: restic's
             if line.startswith(("could not load snapshot", "Ignoring")):
                 self.notes.append(f"a version is left out, because it cannot be read: {line}")
         return msgspec.json.decode(output.data, type=list[Listed] | None) or []

@@ -45,6 +45,7 @@ from cli.output.views.plan import show_plan
 from cli.output.views.tasks import show_tasks, task_list_options
 from common.errors import Invalid
 from common.model import extension_labels
+from common.reasons import Reason
 
 if TYPE_CHECKING:
     from cli.daemon.answers import History, Part, Service
@@ -269,17 +270,13 @@ def _show_notes(
         if note not in project.problems.details
     }
     seen = earlier["Deployments"][0]["Notes"] if earlier and earlier["Deployments"] else []
-    shown = [note for note, digest in digests.items() if digest not in seen or _is_urgent(note)]
+    urgent = project.problems.urgent
+    shown = [note for note, digest in digests.items() if digest not in seen or note in urgent]
     if verbose and (hidden := len(project.notes) - len(shown)):
         shown = [*project.notes, f"{fmt.counted(hidden, 'note')} shown only with --verbose"]
     for note in filter(None, (project.override_note, *shown)):
         click.echo(f"Note: {note}", err=True)
     return list(digests.values())[:_NOTES_MAX]
-
-
-def _is_urgent(note: str) -> bool:
-    """Whether the note says that this deployment may run other code or values than expected."""
-    return "is not built" in note or "is not set" in note
 
 
 def _deploy_at_once(client: Client, spec: dict[str, Any], how: Waiting, *, prune: bool) -> None:
@@ -369,7 +366,7 @@ def plan(
         found = _planned(client, spec, earlier)
     except ApiError as error:
         # A role may have to prove that it can pull an image. A dry run stores no login.
-        if error.status != 403 or "--with-registry-auth" not in str(error):
+        if error.reason is not Reason.LOGIN_REQUIRED:
             raise
         found = _planned(client, spec | {"Credentials": _logins(pulled)}, earlier)
     if as_json:

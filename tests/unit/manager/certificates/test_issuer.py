@@ -14,6 +14,7 @@ from common.model.base import to_json
 from common.model.certificates import ACCOUNT_ID, AcmeAccount, Certificate
 from common.model.secret import Secret, SecretSpec
 from common.model.service import Service
+from common.reasons import Cause, Reason
 from lab.routes import certificate
 from manager.certificates import account
 from manager.certificates.account import Settings
@@ -69,7 +70,7 @@ class World:
     async def probe(self, host, answer):
         assert answer.endswith(".thumb")
         await asyncio.sleep(1)
-        return self.dns.get(host, "")
+        return Cause(Reason.WRONG_ADDRESS, self.dns.get(host, ""))
 
     async def route(self, host, **labels):
         labels = {"shoal.route": f"{host}:80"} | {f"shoal.route.{k}": v for k, v in labels.items()}

@@ -9,7 +9,9 @@ from types import SimpleNamespace
 import pytest
 from yarl import URL
 
+from common import legacy_messages
 from common.model.certificates import PROBE_PATH
+from common.reasons import Cause
 from manager.certificates import lookup, redirects, visits
 from manager.certificates.lookup import NoAddress, addresses_of
 from manager.certificates.probe import probe, verdict
@@ -58,7 +60,7 @@ async def test_a_lookup_follows_aliases_and_puts_ipv4_first(net):
 @pytest.mark.parametrize("host", ["localhost", "app"])
 async def test_neither_the_hosts_file_nor_a_search_domain_gives_an_address(net, host):
     expected = "the name has no address in DNS (it has no A or AAAA record)"
-    assert await probe(host, "answer") == expected
+    assert (await probe(host, "answer")).text == expected
 
 
 async def test_a_lookup_skips_the_stub_of_systemd_and_dead_servers(net, tmp_path, monkeypatch):
@@ -95,21 +97,22 @@ async def test_the_probe_goes_where_the_authority_goes(net, page, cause, advice)
     net.pages |= {f"https://{host}{PROBE_PATH}": OURS for host in (APP, WWW)}
     net.pages[f"http://{APP}{PROBE_PATH}"] = page
     found = await probe(APP, "answer")
-    assert found.endswith(cause)
-    assert found.startswith("the name leads to 127.0.0.1, ") == bool(cause)
+    assert found.text.endswith(cause)
+    assert legacy_messages.certificate_reason(found.text) is found.reason
+    assert found.text.startswith("the name leads to 127.0.0.1, ") == bool(cause)
     assert advice in str(remedy(APP, found))
     assert all(url.endswith(PROBE_PATH) for url in net.asked)
 
 
 async def test_the_probe_names_a_closed_port(net, monkeypatch):
     monkeypatch.setitem(redirects.PORTS, "http", free_port())
-    assert (await probe(APP, "answer")).endswith("127.0.0.1, where nothing answers on port 80")
+    assert (await probe(APP, "answer")).text.endswith("127.0.0.1, where nothing answers on port 80")
 
 
 def test_a_silent_address_does_not_stop_an_order_but_a_stranger_does():
     def judge(*statuses):
         replies = (Reply(URL(f"http://{APP}"), status, b"answer") for status in statuses)
-        return verdict(dict(zip("abc", replies, strict=False)), "answer")
+        return verdict(dict(zip("abc", replies, strict=False)), "answer").text
 
     assert judge(200, 0, 522) == ""
     assert "leads to c, which is not" in judge(200, 0, 404)
@@ -118,8 +121,11 @@ def test_a_silent_address_does_not_stop_an_order_but_a_stranger_does():
 
 def test_a_cdn_is_recognized_in_the_words_of_the_authority():
     said = f"the authority could not verify the name: 192.0.2.1: Invalid response from {APP}: "
-    assert "Always Use HTTPS" in str(remedy(APP, said + "526"))
-    assert str(remedy(APP, said + "404")) == f"fix the cause, then: shoal certificate renew {APP}"
+    assert "Always Use HTTPS" in str(remedy(APP, Cause(text=said + "526")))
+    assert (
+        str(remedy(APP, Cause(text=said + "404")))
+        == f"fix the cause, then: shoal certificate renew {APP}"
+    )
 
 
 def wants_cookie(request):
