@@ -106,7 +106,7 @@ _NO_SIGNATURES = "Shoal does not check the signatures of images"
 _NOT_CHECKED = f"leave it out, because {_NO_SIGNATURES}"
 _NO_BUILDERS = "Shoal has no builders to choose from, because each node builds images itself"
 _NO_CACHE_PRUNE = (
-    "Nodes remove old results of builds automatically; shoal system prune removes them at once, "
+    "Nodes remove old results of builds automatically; `shoal system prune` removes them at once, "
     "with other unused objects"
 )
 _NO_SCANNER = "Shoal does not analyze images; use a program such as trivy or syft"
@@ -178,10 +178,10 @@ _OPTIONS_OF = {
     "build": {
         "--builder": _LEAVE_OUT,
         "--load": "leave it out, because the image is always stored on the node",
-        "--output": "use --tag, and then: shoal save",
-        "-o": "use --tag, and then: shoal save",
+        "--output": "use --tag, and then: shoal save -o FILE IMAGE",
+        "-o": "use --tag, and then: shoal save -o FILE IMAGE",
         "--progress": _LEAVE_OUT,
-        "--push": "use --tag, and then: shoal push",
+        "--push": "use --tag, and then: shoal push IMAGE",
     },
     "service create": {
         **_OF_SERVICE,

@@ -106,7 +106,7 @@ def check(login: Login) -> list[Finding]:
     except (ValueError, TypeError):
         found = []
     if not found:
-        raise CliError(f"{login.name}: shoal check failed: {said.strip()[-500:]}")
+        raise CliError(f"{login.name}: `shoal check` failed: {said.strip()[-500:]}")
     return [finding for finding in found if finding.level != "ok"]
 
 

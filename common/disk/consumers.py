@@ -30,7 +30,7 @@ _KINDS = {
     "volumes": _Kind("volumes", _LIST),
     "copies": _Kind("temporary copies of volumes"),
     "restic": _Kind("the cache of backups"),
-    "builds": _Kind("caches of builds", "shoal builder prune --all"),
+    "builds": _Kind("caches of builds", "shoal system prune --all"),
     "backups": _Kind("backups of the cluster"),
     "swarm": _Kind("the cluster's log"),
 }
@@ -139,11 +139,14 @@ def advice(found: list[Consumer]) -> str:
             )
         case "images":  # the build cache keeps layers there, too
             return (
-                f"images take {size}: `{_KINDS[kind].command}` and `{_KINDS['builds'].command}` "
-                "remove those that no container uses"
+                f"images take {size}: `{_KINDS['builds'].command}` removes stopped containers and "
+                f"the build cache, too; `{_KINDS[kind].command}` only images that no container uses"
             )
         case _:
-            return f"caches of builds take {size}: `{_KINDS[kind].command}` removes them"
+            return (
+                f"caches of builds take {size}: `{_KINDS[kind].command}` removes them, along with "
+                "stopped containers, and unused images and networks"
+            )
 
 
 def size_text(size: int) -> str:

@@ -118,7 +118,7 @@ class Plans:
             if any(one.cluster_id != cluster_id for one in found):
                 raise Conflict(
                     f"{address} has the backups of another cluster; choose another path, or get "
-                    "that cluster back with: shoal node add --new-cluster --restore KIT"
+                    "that cluster back with: shoal node add --new-cluster --restore KIT HOST"
                 )
             if first and result.repository_id != first:
                 raise Conflict(f"{name} has another repository at {address} than the leader")

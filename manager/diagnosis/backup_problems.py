@@ -29,7 +29,7 @@ def backup_problems(view: View, now: dt.datetime) -> Iterator[Problem]:
             text="the restore of the cluster has not ended, so no task starts",
             since=plan.created_at,
             remedy="wait for it, or run it again: "
-            + command("node", "add", "--new-cluster", "--restore", "KIT")
+            + command("node", "add", "--new-cluster", "--restore", "KIT", "HOST")
             + " …",
         )
         return

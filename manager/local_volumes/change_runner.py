@@ -129,7 +129,7 @@ class ChangeRunner:
             if not found.error:
                 raise Conflict(f"the {found.title} is done; see: shoal volume wait {name}")
             tx.put(replace(found, is_acknowledged=True))
-            return f"the {found.title} has failed; shoal why does not report that any more"
+            return f"the {found.title} has failed; `shoal why` does not report that any more"
 
         return await self._store.update(acknowledge)
 

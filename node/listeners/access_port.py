@@ -140,7 +140,9 @@ class AccessPort:
             if access.expires_at <= self._clock.now():
                 raise Forbidden(f"the certificate of {access.name} has expired; ask for a new one")
             return Caller(name=access.name, via="access", role=access.role, stacks=access.stacks)
-        raise Forbidden("this certificate was revoked; ask for a new one: shoal access add")
+        raise Forbidden(
+            "this certificate was revoked; ask for a new one: shoal access add --role ROLE NAME"
+        )
 
     async def _end_revoked(self) -> None:
         manager = self._manager

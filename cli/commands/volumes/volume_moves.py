@@ -7,7 +7,7 @@ from cli.output.command import pass_client
 from cli.output.progress.volume_move import Follower, change_path
 
 detach_option = click.option(
-    "-d", "--detach", is_flag=True, help="Return when it has begun; see: shoal volume wait."
+    "-d", "--detach", is_flag=True, help="Return when it has begun; see `shoal volume wait`."
 )
 to_option = click.option(
     "--to",

@@ -21,6 +21,7 @@ from cli.output.progress.service_progress import Progress, interruptible, log_ex
 from cli.output.progress.stack_progress import DeployTimeout, Display, named
 from cli.output.safe_terminal import say
 from common.model.extension_labels import SOURCES
+from common.reasons import Reason
 
 if TYPE_CHECKING:
     from cli.daemon.answers import DeployedService, Deployment, History, Part, Started
@@ -51,7 +52,8 @@ def start(client: Client, path: str, request: dict[str, Any]) -> Started:
     except CliError as error:
         if isinstance(error, ApiError) and error.status != 503:
             raise
-        raise CliError(f"{error}; to see whether it has begun, run: shoal stack history") from error
+        advice = "to see whether it has begun, run: shoal stack history STACK"
+        raise CliError(f"{error}; {advice}") from error
     return answer
 
 
@@ -64,7 +66,9 @@ def _patiently(ask: Callable[[], T], *, has_answered: bool = False) -> T:
         except (CliError, OSError, HttpError) as error:
             if isinstance(error, ApiError):
                 # A node that is no manager answers with 503 too.
-                is_passing = error.status == 503 and (has_answered or "leader" in str(error))
+                is_passing = error.status == 503 and (
+                    has_answered or error.reason is Reason.NO_LEADER
+                )
             else:
                 is_passing = has_answered
             if not is_passing:

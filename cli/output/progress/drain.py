@@ -11,11 +11,12 @@ import click
 
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError
+from cli.daemon.status_reasons import task_reason
 from cli.output import format as fmt
 from cli.output.progress.live_line import LiveLine
 from cli.output.progress.manager_wait import ManagerWait
 from common import patience
-from common.model import port_wait
+from common.reasons import START_OVERDUE
 
 if TYPE_CHECKING:
     from cli.daemon.answers import Task
@@ -89,8 +90,8 @@ def _warn_of_outages(client: Client, node_id: str, waiting: list[str]) -> None:
     running = [task for task in tasks if task["Status"]["State"] == "running"]
     up = _services(client, [task for task in running if task["DesiredState"] not in _STOPPED])
     for name in sorted(set(waiting) - up):
-        text = f"{name} is down: none of its tasks runs. To undo the drain: shoal node activate"
-        click.echo(fmt.printable(f"Warning: {text} {node_id}"), err=True)
+        text = f"{name} is down: none of its tasks runs. To undo the drain"
+        click.echo(fmt.printable(f"Warning: {text}: shoal node activate {node_id}"), err=True)
 
 
 class _Successors:
@@ -153,7 +154,7 @@ class _Successors:
         seen |= {t["ID"]: t for t in tasks if t["Status"]["State"] in ("failed", "rejected")}
         # Those with another spec are left from an update that failed while the old task served.
         failed = [task for task in seen.values() if task["Spec"] == newest["Spec"]]
-        if newest["Status"].get("Message") == port_wait.OVERDUE:
+        if task_reason(newest) in START_OVERDUE:
             return newest
         is_final = len(failed) >= patience.ATTEMPTS or newest["DesiredState"] == "shutdown"
         return failed[-1] if failed and is_final else None
