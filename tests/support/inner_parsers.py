@@ -24,6 +24,7 @@ from common.errors import ShoalError
 from common.model import project_mounts
 from common.model.service import Service, ServiceSpec
 from common.model.task import Task, TaskSpec, TaskState, TaskStatus
+from common.protocol import http_probe
 from common.wire import frames
 from manager.raft import keyring, snapshot_file
 from manager.raft import message as raft
@@ -324,6 +325,9 @@ INNER_PARSERS = {
     ),
     "project_mounts": Parser(
         project_mounts.from_label, ['[{"kind":"copy","target":"/a","secrets":["s"]}]']
+    ),
+    "probe_response": Parser(
+        http_probe.parse, [b"HTTP/1.1 302 Found\r\nLocation: /a\r\nContent-Length: 1\r\n\r\n"], ()
     ),
     "pem_file": Parser(pem_files.decode, [PEM, pem_files.encode(PEM)], DAMAGED),
     "layer_size": Parser(layer_size.decode, [layer_size.encode(12)], (ValueError,)),
