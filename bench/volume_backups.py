@@ -3,6 +3,7 @@
 files    `shoal backup run` beside plain restic, on new files of random bytes, and the growth of the
          repository by a second backup, after 1% of the files were replaced
 pause    the longest gap between the ticks of a clock in PostgreSQL's container, under pgbench
+large    the pause for each GB of one file that keeps changing, and for each 100,000 unchanged files
 memory   the RSS of a manager's daemon without backups, beside that with the code of `--before`
 
 The repositories are directories on the same disk. It needs root, restic and PostgreSQL.
@@ -12,6 +13,7 @@ import argparse
 import contextlib
 import itertools
 import os
+import re
 import statistics
 import subprocess
 import sys
@@ -27,7 +29,7 @@ from lab.machine import Machine
 from lab.namespaces import LabError
 
 RATIO, PAUSE_S, MEMORY_MB = 1.2, 3.0, 1.0  # the goals
-FILES = 100
+FILES, SMALL_FILES = 100, 20_000
 _MB_FOR_SCALE = 15  # the size of pgbench's tables for each unit of its scale
 _POSTGRES = """
 export PATH=$PATH:{programs} PGDATABASE=postgres
@@ -135,6 +137,31 @@ def pause(work: Path, options: argparse.Namespace) -> None:
     print(f"pauses of PostgreSQL with {options.database_mb} MB: {shown} s (goal: {PAUSE_S:g})")
 
 
+def large(work: Path, options: argparse.Namespace) -> None:
+    def paused_s(name: str) -> float:
+        command = [sys.executable, "-m", "cli.main", "backup", "run", name]
+        variables, runs = machine.shell_environment(), range(options.runs)
+        said = b"".join(
+            subprocess.check_output(command, env=variables, stderr=subprocess.STDOUT) for _ in runs
+        )
+        return statistics.median(map(float, re.findall(rb"paused for ([\d.]+)", said)))
+
+    writer = "while :; do date 1<>/data/file; sleep 0.5; done"
+    with lab(work) as machine:
+        enable(machine, work)
+        block, limit = os.urandom(10**6), "--label=shoal.backup.pause=10m"
+        with (serve(machine, "one", writer, limit) / "file").open("ab") as file:
+            file.writelines([block] * options.database_mb)
+        os.sync()
+        each_s = paused_s("one") * 1000 / options.database_mb
+        print(f"pause for each GB of a changing file: {each_s:.2f} s")
+        volume = serve(machine, "many", writer, limit)
+        for number in range(SMALL_FILES):
+            (volume / str(number)).write_text("small")
+        time.sleep(3)  # younger files are copied again in the pause
+        print(f"pause for each 100,000 files: {paused_s('many') * 100_000 / SMALL_FILES:.2f} s")
+
+
 def memory(work: Path, options: argparse.Namespace) -> None:
     (old := work / "before").mkdir()
     archive = subprocess.check_output(["git", "archive", options.before], cwd=release.PRESENT)
@@ -158,7 +185,7 @@ def memory(work: Path, options: argparse.Namespace) -> None:
 
 
 def main() -> None:
-    parts = {part.__name__: part for part in (files, pause, memory)}
+    parts = {part.__name__: part for part in (files, pause, large, memory)}
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     add = parser.add_argument
     add("parts", nargs="*", metavar="PART", help=f"{', '.join(parts)} (default: all)")

@@ -87,13 +87,23 @@ def closing_lines(view: View, recovery: Recovery) -> Iterator[str]:
     for at in sorted(set(recovery.volumes.values())):
         names = [name for name, made_at in recovery.volumes.items() if made_at == at]
         yield f"The data of {listed(names)} is from {version_of(at)}."
-    yield "What was changed later is missing. Backups continue, in the same repository."
+    if recovery.is_drill:
+        yield (
+            "This is a drill: it makes no backups, sends no alerts or heartbeats, orders no "
+            "certificates, and starts no scheduled jobs. Leave your DNS records as they are."
+        )
+    else:
+        yield "What was changed later is missing. Backups continue, in the same repository."
     yield from (f"note: {note}" for note in recovery.notes)
     for stack in sorted(one.stack for one in view.all(Deployment) if one.state == RUNNING):
         yield f"A deployment of {stack} was under way, and continues: shoal stack history {stack}"
     ready = [node for node in view.find(Node) if nodes.is_ready(view, node.id)]
     hosts = listed({route.host for route in all_routes(view)}) or "your services"
-    yield f"Point the DNS records of {hosts} to {listed([node.status.addr for node in ready])}."
+    addresses = listed([node.status.addr for node in ready])
+    if recovery.is_drill:
+        yield f"Try {hosts} at {addresses}, and delete these machines afterwards."
+        return
+    yield f"Point the DNS records of {hosts} to {addresses}."
     managers = [node.status.addr for node in ready if node.spec.role is Role.MANAGER]
     if view.count(Access):
         yield (

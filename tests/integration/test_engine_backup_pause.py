@@ -7,6 +7,7 @@ import signal
 import sys
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -15,8 +16,8 @@ from common.model.container import HostConfig
 from common.model.task import SECOND, HealthConfig
 from tests.support.fake_node import EngineNode, engine_node
 from tests.support.inside import begin, inside
-from worker.backups import staging_copy
-from worker.backups.pause import Disturbed, while_paused
+from worker.backups import staging, staging_copy
+from worker.backups.pause import Disturbed, PauseTooShort, while_paused
 from worker.backups.scratch import scratch_root
 from worker.backups.staging import staged
 from worker.engine.engine import Engine
@@ -164,6 +165,18 @@ async def test_a_pause_that_is_too_short_is_an_error_with_advice(
             pytest.fail("the copy was used")
     await writes_again(node)
     assert os.listdir(scratch_root(node.engine)) == []
+
+
+@pytest.mark.parametrize(("passes", "fits"), [((90, 12, 12), False), ((90, 40, 15, 6), True)])
+async def test_nothing_is_frozen_for_a_copy_that_cannot_fit(node, monkeypatch, passes, fits):
+    await writer(node)
+    times = [moment for seconds in passes for moment in (0, seconds)]
+    monkeypatch.setattr(staging, "time", Mock(monotonic=Mock(side_effect=times)))
+    monkeypatch.setattr(staging, "while_paused", paused := AsyncMock())
+    with contextlib.nullcontext() if fits else pytest.raises(PauseTooShort, match="pause=24s"):
+        async with staged(node.engine, ["aa"], 10):
+            pass
+    assert paused.called == fits
 
 
 async def test_a_cancellation_leaves_nothing(

@@ -16,8 +16,9 @@ pytestmark = [pytest.mark.root, pytest.mark.timeout(300)]
 KITS = sorted((Path(__file__).parents[1] / "data").glob("release-*/recovery.kit"))
 
 
+@pytest.mark.parametrize("flags", [(), ("--drill",)], ids=["recovery", "drill"])
 @pytest.mark.parametrize("path", KITS, ids=lambda path: path.parent.name)
-def test_the_stack_comes_back_with_its_data(cluster, tmp_path, path):
+def test_the_stack_comes_back_with_its_data(cluster, tmp_path, path, flags):
     cluster.down()
     cluster.prepare(1, 1)
     [machine], laptop = cluster.machines, Laptop(cluster)
@@ -33,7 +34,7 @@ def test_the_stack_comes_back_with_its_data(cluster, tmp_path, path):
     (laptop.home / "kit").write_bytes(kit_text(replace(kit, repository=moved)))
 
     restore = "node", "add", "--new-cluster", "--restore=kit", f"root@{machine.ip}"
-    with laptop.start(*restore) as command:
+    with laptop.start(*restore, *flags) as command:
         try:
             # Its cluster volume was on a storage system that no backup contains.
             wait_until(lambda: machine.api.delete("/services/disk") or True, "disk is removed", 120)
@@ -45,4 +46,8 @@ def test_the_stack_comes_back_with_its_data(cluster, tmp_path, path):
     volume = Path(machine.api.get("/volumes/shop_rows")["Mountpoint"])
     assert (volume / "orders").read_text() == "an order"
     assert "1/1" in laptop.shoal("-H", machine.host, "stack", "services", "shop")
-    assert "chat" in laptop.shoal("-H", machine.host, "alert", "ls")
+    assert ("chat" in laptop.shoal("-H", machine.host, "alert", "ls")) == (not flags)
+    if flags:
+        assert "This is a drill" in said
+        assert "is a drill" in laptop.shoal("-H", machine.host, "backup", "run", code=1)
+        assert "restored with --drill" in laptop.shoal(*restore, code=1)

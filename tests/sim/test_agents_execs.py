@@ -11,6 +11,7 @@ from common.errors import Unavailable
 from common.model.node import Node, NodeDescription
 from common.model.task import TaskState
 from common.protocol.exec import PIECE, ExecRequest
+from common.protocol.local_volumes import BACKUPS, VolumeReply, VolumeRequest
 from common.protocol.validate import HELLO_BYTES_MAX
 from manager.dispatcher.admission import Admission
 from manager.dispatcher.requests.exec_relay import RemoteExec
@@ -135,6 +136,25 @@ async def test_a_changed_node_description_waits_for_an_open_remote_exec(world: A
         await entry.close_stdin()
         assert await output(entry) == b""
         await world.until(lambda: len(machine.wires) > sessions)
+
+
+async def test_a_new_host_name_interrupts_no_backup_however_long(world: AgentsWorld) -> None:
+    async def back_up(_, request, send) -> None:
+        for second in range(120):
+            await asyncio.sleep(1)
+            await send(VolumeReply(request_id=request.request_id, is_done=second == 119))
+
+    with (
+        patch("worker.agent.agent.HOLD_S", 30),
+        patch("worker.agent.agent.Agent.volume_request", back_up),
+    ):
+        async with world.running():
+            machine = world.machines[0]
+            await world.until_state(await world.create(machine), TaskState.RUNNING)
+            sessions, machine.description = len(machine.wires), NodeDescription(hostname="renamed")
+            request = VolumeRequest(request_id="", action=BACKUPS)
+            assert (await world.dispatcher.local_volumes.ask(machine.id, request)).is_done
+            await world.until(lambda: len(machine.wires) > sessions)
 
 
 async def warn(world: AgentsWorld, *warnings: str) -> Node:

@@ -42,7 +42,7 @@ def missing_data(record: ContainerRecord, sizes: Mapping[str, int]) -> str:
     declared = {PurePosixPath(path) for path in config.volumes or ()}
     for point in record.mounts:
         path = PurePosixPath(point.destination)
-        is_meant = any(map(path.is_relative_to, saved)) or not has_data(record, sizes)
+        is_meant = any(map(path.is_relative_to, saved))  # the user takes it for part of a volume
         if point.anonymous and path in declared and is_meant and disk_usage(Path(point.source)):
             return _in_no_backup(point.destination)
     return ""

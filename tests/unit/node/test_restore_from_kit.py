@@ -1,5 +1,6 @@
 """Tests what a restore from a recovery kit tells the user."""
 
+import datetime as dt
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -22,3 +23,10 @@ async def test_a_dry_run_names_the_images_that_the_backup_lacks(
     restore = restore_from_kit.KitRestore(swarm=Mock(), restic=Mock(), images=Mock(), say=say)
     await restore._continue(found, Mock(), InitRequest(), dry_run=True)
     assert say.call_args.args[0].startswith("warning: the backup lacks 1 built image")
+
+
+@pytest.mark.parametrize(("hours", "warns"), [(25, False), (27, True)])
+def test_a_kit_whose_backups_have_stopped_gets_a_warning(hours: int, warns: bool) -> None:
+    last, plan = Mock(made_at=dt.datetime(2026, 3, 1, 3, tzinfo=dt.UTC)), Mock(schedule="0 3 * * *")
+    now = last.made_at + dt.timedelta(hours=hours)
+    assert bool(restore_from_kit.age_warning(plan, [last], now)) == warns

@@ -8,15 +8,19 @@ from typing import Any, cast
 import pytest
 from msgspec.structs import replace
 
-from common.model.backups import BackupPlan, Kit, Repository
+from common.model.alert import Alert
+from common.model.backups import BackupPlan, Kit, Recovery, Repository, Snapshot
 from common.model.base import Object, Version
+from common.model.certificates import AcmeAccount
 from common.model.cluster import Cluster
 from common.model.node import ManagerStatus, Node, NodeSpec, Role
-from common.model.service import Service
+from common.model.service import JobStatus, ReplicatedJob, Service, ServiceMode
 from common.model.task import Task, TaskState
 from manager.api.nodes import Nodes
 from manager.backup.restored_state import next_index, restored
+from manager.backups.recovery_hold import HeldDuringRecovery
 from manager.ca.revocation import has_left_raft, revoked
+from manager.orchestrator.cron_jobs import CronJobs
 from manager.specs.task_dirty import is_dirty
 from manager.store.tables import KINDS, Tables
 from manager.store.view import View
@@ -132,3 +136,30 @@ async def test_a_restored_cluster_backs_up_under_another_id_and_waits_only_with_
         [new] = after.find(BackupPlan)
         assert (new.id != plan.id, new.kit, new.is_recovering) == (True, kit, bool(recovering))
         assert after.count(Task) == (0 if recovering else 1)
+
+
+@pytest.mark.parametrize("is_drill", [False, True])
+async def test_a_drill_does_nothing_in_the_name_of_the_original(is_drill: bool) -> None:
+    kit = Kit(repository=Repository(address="/backups", password="old"), state_key="key")
+    plan, at = BackupPlan(id="old", kit=kit, schedule="0 3 * * *", keep="7d"), NEW.created_at
+    job = build.service("bills", labels={"shoal.schedule": "@daily"})
+    spec = replace(job.spec, mode=ServiceMode(replicated_job=ReplicatedJob()))
+    job = replace(job, spec=spec, job_status=JobStatus(last_execution=at))
+    run = build.task(job, node="n1", state=TaskState.RUNNING)
+    outside = Alert(id="a", name="a", url="http://chat"), AcmeAccount(id="b", directory="http://ca")
+    store = memory_store()
+    await store.update(lambda tx: [*map(tx.put, (build.cluster(), plan, job, run, *outside))])
+    snapshot = Snapshot(id="", name="", made_at=at, size=0, cluster_id="", plan_id="old")
+    recovered = replace(plan, recovery=Recovery(snapshot=snapshot, is_drill=is_drill))
+    after = finished(restored(store.view().fork(), NEW, INDEX, recovered))
+    schedules = HeldDuringRecovery(CronJobs(), in_drills=True)
+    list(schedules.restore(after))
+    acts = (
+        after.count(Alert),
+        not after.find(AcmeAccount)[0].is_off,
+        after.count(Task),
+        after.find(Service)[0].job_status.last_execution,
+        schedules.dirty,
+    )
+    assert set(map(bool, acts)) == {not is_drill}
+    assert after.find(BackupPlan)[0].ancestors["old"] == at

@@ -1,8 +1,13 @@
 """Tests which data the backups cover."""
 
+import pytest
+from msgspec.structs import replace
+
+from common.model.extension_labels import STACK
 from common.model.mounts import Mount
-from common.model.task import ContainerSpec
+from common.model.task import ContainerSpec, ContainerStatus, TaskState, TaskStatus
 from manager.backups import coverage
+from manager.specs import unnamed_volumes
 from manager.store.view import View
 from tests.support import build
 from tests.support.memory_proposer import memory_store
@@ -25,3 +30,37 @@ async def test_a_stopped_service_means_the_volumes_of_all_its_slots() -> None:
 async def test_a_cluster_volume_is_listed_as_without_a_backup() -> None:
     view = await with_database("cluster", "disk")
     assert [(one.name, one.is_wanted) for one in coverage.uncovered(view)] == [("disk", False)]
+
+
+@pytest.mark.parametrize("labels", [{}, {STACK: "s"}])
+@pytest.mark.parametrize(
+    ("image", "args", "target", "declared", "lost"),
+    [
+        (
+            "postgres:17",
+            (),
+            "/var/lib/postgresql",
+            ("/var/lib/postgresql/data",),
+            ["/var/lib/postgresql/data"],
+        ),
+        ("postgres:18", (), "/var/lib/postgresql", ("/var/lib/postgresql",), []),
+        ("redis:8", ("redis-server", "--appendonly", "yes"), "", (), ["/data"]),
+        ("redis:8", ("redis-server", "--save", ""), "", (), []),
+        ("redis:8", (), "/data", (), []),
+        ("redis:8", ("--dir", "/srv"), "/data", (), ["/srv"]),
+        ("mongo", (), "/data/db", ("/data/db", "/data/configdb"), []),
+        ("mongo", ("--configsvr",), "/data/db", ("/data/configdb",), ["/data/configdb"]),
+    ],
+)
+async def test_data_outside_of_named_volumes_is_listed(labels, image, args, target, declared, lost):
+    mounts = (Mount(source="data", target=target),) if target else ()
+    container = ContainerSpec(image=image, args=args, mounts=mounts)
+    service, store = build.service("db", container_spec=container, labels=labels), memory_store()
+    status = TaskStatus(
+        state=TaskState.RUNNING, container_status=ContainerStatus(), image_volumes=declared
+    )
+    task = replace(build.task(service), status=status)
+    await store.update(lambda tx: [tx.put(service), tx.put(task)])
+    assert [one.name for one in coverage.uncovered(store.view())] == [f"db:{at}" for at in lost]
+    assert len(unnamed_volumes.warnings(store.view(), service)) == len(lost) * len(labels)
+    await store.close()

@@ -1,0 +1,25 @@
+"""Tests what becomes of restic's errors, also of those that it hides behind exit code 0."""
+
+import json
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from worker.backups import failures
+from worker.backups.restic import Restic
+from worker.backups.restic_container import Output
+
+TRACE = "github.com/spf13/cobra.(*Command).execute\n\tgithub.com/spf13/cobra/command.go:916\n" * 9
+
+
+def test_a_stack_trace_does_not_hide_the_reason():
+    assert failures.cause_in(f"a new reason\n{TRACE}") == (failures.UNKNOWN, "a new reason")
+    assert "is full" in failures.cause_in(f"Cannot upload, storage cap exceeded.\n{TRACE}")[0].text
+
+
+async def test_a_version_that_stays_was_not_removed():
+    listed = {"id": "a" * 64, "time": "2026-03-01T03:00:00Z", "hostname": "shoal"}
+    listing = json.dumps([listed | {"paths": ["/cluster"], "tags": ["size=1"]}]).encode()
+    host = Mock(run=AsyncMock(return_value=Output(listing, "")))
+    with pytest.raises(failures.ResticFailed, match="has not deleted"):
+        await Restic(host, Mock()).forget({"a" * 64}, "plan")
