@@ -56,7 +56,7 @@ _UNFIT = (
     r"missing plugin on|service_rights does not allow|missing network configuration on"
     r"|unsupported platform on|no WireGuard in the kernel|release too old for"
     r"|volume \S+ (does not exist|has no member|is being deleted|is not created|has availability)"
-    r"|\d+ nodes? not available|scheduling constraints not satisfied on"
+    r"|\d+ nodes? not available|scheduling constraints not satisfied on|node \S+ does not exist"
     r"|insufficient resources on .*too little even without other tasks"
 )
 _SUBJECT = (

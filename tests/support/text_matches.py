@@ -64,6 +64,11 @@ def _bindings(node: ast.AST) -> Iterator[tuple[ast.expr, ast.expr]]:
 def _matched(node: ast.AST) -> Iterator[ast.expr]:
     """Yield the expressions that `node` compares with fixed words or a pattern."""
     match node:
+        case ast.Compare(
+            ops=[ast.In() | ast.NotIn()],
+            comparators=[ast.Attribute(attr="err" | "message") as text],
+        ):
+            yield text
         case ast.Compare(ops=[ast.In() | ast.NotIn() | ast.Eq() | ast.NotEq(), *_]):
             sides = node.left, node.comparators[0]
             is_code = "reason" in last_name(sides[0]) and last_name(sides[1]).isupper()

@@ -16,7 +16,7 @@ export const CHANGES: Record<NodeAction, { title(name: string): string; action: 
   active: {
     title: (name) => `Let ${name} run new tasks`,
     action: "Activate",
-    about: "Tasks return as services are updated. To move them now, run: shoal node rebalance.",
+    about: "Tasks return as services are updated. To move them now, run: shoal node rebalance NODE.",
   },
   pause: {
     title: (name) => `Place no new tasks on ${name}`,

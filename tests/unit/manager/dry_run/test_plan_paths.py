@@ -34,6 +34,7 @@ PLAN = {
             "FromNode": "",
             "ToNode": "",
             "Reason": "no suitable node",
+            "ReasonCode": "no_room",
         },
     ],
     "Counts": {"create": 0, "move": 1, "wait": 1},

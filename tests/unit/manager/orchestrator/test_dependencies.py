@@ -12,6 +12,7 @@ from common.model.extension_labels import STACK
 from common.model.node import Availability, NodeState
 from common.model.service import ReplicatedJob, Service, ServiceMode, UpdateConfig, UpdateStatus
 from common.model.task import RestartPolicy, Task, TaskState
+from common.reasons import Reason
 from manager.orchestrator import dependencies
 from manager.orchestrator.dependency_index import DependencyIndex
 from manager.store.store import View
@@ -212,7 +213,9 @@ async def test_an_update_waits_for_its_dependencys_update_unless_that_is_paused(
     await store.update(lambda tx: [tx.put(each) for each in (node, old, web, task)])
     await store.update(lambda tx: tx.put(replace(new, update_status=status)))
     told = "waits for the update of service db" if waits else ""
-    assert dependencies.waits(store.view(), web) == dependencies.Waits(update=told)
+    reason = Reason.DEPENDENCY if told else Reason.NONE
+    expected = dependencies.Waits(update=told, update_reason=reason)
+    assert dependencies.waits(store.view(), web) == expected
 
 
 async def test_a_command_that_has_completed_counts_as_started(full_world: World) -> None:
