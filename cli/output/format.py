@@ -84,6 +84,9 @@ def show(
         width = 0 if whole else shutil.get_terminal_size().columns
         draw(for_terminal(headings, rows, width, colours="NO_COLOR" not in os.environ, below=below))
     else:
+        if "IMAGE" in headings and not whole:
+            at = headings.index("IMAGE")
+            rows = [(*row[:at], without_shared_host(str(row[at])), *row[at + 1 :]) for row in rows]
         click.echo(table(headings, rows))
 
 

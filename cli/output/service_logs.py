@@ -91,7 +91,7 @@ class Names:
         self._client = client
         self._digits = 0 if no_task_ids else None if no_trunc else 12
         self._resolves = not no_resolve
-        self._stack = stack
+        self.stack = stack
         self._known: dict[str, str] = {}
         self._tasks: dict[str, Task] = {}
         self._hostnames: dict[str, str] = {}
@@ -130,10 +130,10 @@ class Names:
             return task_id[:12]
         place = task.get("Name", task_id).rsplit(".", 1)[0]
         if self._resolves:
-            place = place.removeprefix(f"{self._stack}_")
+            place = place.removeprefix(f"{self.stack}_")
         else:
             place = f"{task['ServiceID']}.{place.rsplit('.', 1)[-1]}"
-        state = f" ({task['Status']['State']})" if self._stack and _has_ended(task) else ""
+        state = f" ({task['Status']['State']})" if self.stack and _has_ended(task) else ""
         return ".".join(filter(None, (place, task_id[: self._digits]))) + f"@{host}{state}"
 
 
@@ -213,7 +213,9 @@ def show_logs(client: Client, refs: tuple[str, ...], query: LogQuery, name: Name
         time = line.time if query.timestamps else ""
         before = prefixes.before(name(line.task_id)) if name and line.task_id else ""
         end = "" if line.text.endswith("\n") else "\n"
-        draw(f"{time}{before}{line.text}{end}", nl=False, err=line.stream == 2, color=True)
+        # As in Compose, the tasks of a stack have one stream.
+        is_apart = line.stream == 2 and not (name and name.stack and line.task_id)
+        draw(f"{time}{before}{line.text}{end}", nl=False, err=is_apart, color=True)
     if name and starts and not query.tail.isdecimal():
         click.echo(printable(_beginnings(starts, sorted(name.down))), err=True)
     if errors:

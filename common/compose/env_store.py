@@ -9,7 +9,7 @@ from common.compose.decode_text import ReadFile, read_text
 from common.compose.env_files import Line
 from common.compose.variables import names_in
 from common.errors import Invalid
-from common.model.stack_inputs import PROJECT, EnvFile, StackInputs
+from common.model.stack_inputs import PROJECT, EnvFile, Scope, StackInputs
 
 
 class EnvStore:
@@ -26,6 +26,7 @@ class EnvStore:
         self.missing: set[str] = set()  # the files that the checkout lacks
         self.overruled: dict[str, None] = {}  # pinned variables that differ in the checkout
         self.project_files: list[str] = []
+        self.scopes: dict[str, Scope] = {}
         self._stored = {file.path: lines_of(file) for file in (inputs or StackInputs()).files}
         self._overwrite = overwrite
 

@@ -14,7 +14,8 @@ from common.compose.problems import Keys, Problems, path
 from common.compose.project import Project
 from common.compose.section import Section
 from common.compose.translations import Deployed, container_of
-from common.compose.variables import names_in
+from common.compose.variables import names_in, substitute
+from common.errors import Invalid
 from common.model.stack_inputs import PROJECT, EnvFile, StackInputs, Variable
 
 _SETTINGS = ("COMPOSE_FILE", "COMPOSE_PATH_SEPARATOR", "COMPOSE_PROFILES")
@@ -25,10 +26,8 @@ def inputs_of(project: Project, profiles: Iterable[str], built: Collection[str])
     store, before = project.env_store, project.env_store.inputs or StackInputs()
     tree, names, fixed = _unfilled(project, built)
     template = stack.text(replace(project, tree=tree), profiles) if names else ""
-    outside = {n: v for one in project.included.values() for n, v in one.items()}
-    outside = {n: v for n, v in outside.items() if n not in project.environment} | project.shell
     needed = _with_references(project, names | _passed_names(project, "environment"))
-    shell = {name: outside[name] for name in sorted(needed) if name in outside}
+    shell = {name: project.shell[name] for name in sorted(needed & project.shell.keys())}
     if not project.is_on_disk:
         return replace(before, template=template, shell=shell, fixed=before.fixed | fixed)
     chosen, used = dict(store.chosen), used_names(project)
@@ -46,6 +45,7 @@ def inputs_of(project: Project, profiles: Iterable[str], built: Collection[str])
         template=template,
         directory=str(project.root),
         shell=shell,
+        scopes=store.scopes,
         fixed=fixed,
     )
 
@@ -114,9 +114,7 @@ def _unfilled(project: Project, built: Collection[str]) -> tuple[Any, set[str], 
         own = names_in(text.template)
         values = project.included.get(keys[:2], project.environment)
         is_build = keys[2:3] in (("build",), ("image",), ("platform",))
-        if (is_build and f"{project.name}_{keys[1]}" in built) or any(
-            values.get(name) != project.environment.get(name) for name in own
-        ):
+        if (is_build and f"{project.name}_{keys[1]}" in built) or not _is_from(text, values):
             fixed.update(dict.fromkeys(own, path(keys)))
             return text
         left.pop(text.origin, None)
@@ -128,6 +126,14 @@ def _unfilled(project: Project, built: Collection[str]) -> tuple[Any, set[str], 
         if "environment" not in keys:  # there, a later file has replaced it
             fixed |= dict.fromkeys(names_in(text), path(keys))
     return tree, names, fixed
+
+
+def _is_from(text: Filled, values: Mapping[str, str]) -> bool:
+    """A text of an included file can have other variables than the object that it ends up in."""
+    try:
+        return substitute(text.template, values) == text
+    except Invalid:
+        return False
 
 
 def _with_references(project: Project, names: set[str]) -> set[str]:

@@ -25,7 +25,7 @@ from common.compose.problems import Keys, Problems
 from common.compose.section import Section
 from common.compose.variables import substitute
 from common.errors import Invalid
-from common.model.stack_inputs import PROJECT, StackInputs
+from common.model.stack_inputs import PROJECT, Scope, StackInputs
 
 USUAL_NAMES = ("compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml")
 STDIN = Path("-")
@@ -112,6 +112,8 @@ def load(request: Request, outside: Mapping[str, str], read_file: ReadFile) -> P
     loader = _Loader(files=reader, environment=environment, problems=problems)
     name = request.name or environment.get(_NAME, "") or loader.name(files)
     loader.environment |= {_NAME: name} if name else {}
+    if request.stored is not None and not request.is_on_disk:
+        reader.restore_scopes(request.stored.scopes, loader.environment)
     trees = [tree for file in files for tree in loader.whole(file, directory)]
     return Project(
         tree=without_dots(merging.with_contexts(merging.joined(trees), directory)),
@@ -276,6 +278,14 @@ class _Files:
                 store.missing.add(PROJECT)
         return found
 
+    def restore_scopes(self, scopes: Mapping[str, Scope], outside: Mapping[str, str]) -> None:
+        """Give the objects of a merged file the variables of the files that had included them."""
+        for name, scope in scopes.items():
+            own = outside
+            for paths in scope:
+                own = self.variables([self._directory / path for path in paths], own)
+            self.included[tuple(name.split(".", 1))] = own
+
     def variables(self, paths: Iterable[Path], outside: Mapping[str, str]) -> dict[str, str]:
         """Return the variables in `outside` and in the env files `paths`. `outside` has priority.
 
@@ -316,12 +326,14 @@ class _Loader:
         environment: Mapping[str, str],
         problems: Problems,
         above: tuple[Path, ...] = (),
+        scope: Scope = (),
     ) -> None:
         """`environment`: the variables for the files. `above`: files that include these files."""
         self.environment = dict(environment)
         self._files = files
         self._problems = problems
         self._above = above
+        self._scope = scope
         self._known: dict[tuple[Path, Path], list[Tree]] = {}
 
     def name(self, files: Iterable[Path]) -> str:
@@ -387,8 +399,11 @@ class _Loader:
 
     def _filled(self, text: str, keys: Keys) -> str:
         missing: list[str] = []
+        values: Mapping[str, str] = self.environment
+        if not self._files.are_on_disk:
+            values = self._files.included.get(keys[:2], values)
         try:
-            filled = Filled(substitute(text, self.environment, missing.append))
+            filled = Filled(substitute(text, values, missing.append))
         except Invalid as error:
             self._problems.add(keys, str(error))
             return text
@@ -420,12 +435,17 @@ class _Loader:
         if not env and (self._files.exists(usual) or self._files.env_store.has(usual)):
             env = [usual]
         own = self._files.variables(env, self.environment)
-        loader = _Loader(files=self._files, environment=own, problems=self._problems, above=above)
+        store = self._files.env_store
+        scope = (*self._scope, tuple(map(store.key, env)))
+        loader = _Loader(
+            files=self._files, environment=own, problems=self._problems, above=above, scope=scope
+        )
         trees = (tree for file in files for tree in loader.whole(file, there))
         found = merging.with_contexts(merging.joined(trees), there)
         for kind in ("services", "secrets", "configs"):
             for name in Section(found.get(kind), (), Problems()).names():
                 self._files.included.setdefault((kind, name), own)  # inner files come first
+                store.scopes.setdefault(f"{kind}.{name}", scope)
         return found
 
 

@@ -3,6 +3,7 @@
 from common.model.base import Model
 
 PROJECT = ""  # stands for the path of .env or --env-file, whose variables the compose files use
+Scope = tuple[tuple[str, ...], ...]  # the env files of each `include`, from the outermost
 
 
 class Variable(Model, frozen=True, kw_only=True):
@@ -33,6 +34,7 @@ class StackInputs(Model, frozen=True, kw_only=True):
     template: str | None = None  # "": the same as the stack's source; None: not known
     directory: str = "/"  # the project's directory in the paths of `template`
     shell: dict[str, str] = {}  # what `template` took from the shell; checkouts do not use it
+    scopes: dict[str, Scope] = {}  # of the objects from included files, such as services.db
     fixed: dict[str, str] = {}  # variables whose values are part of `template`, and at which key
     limited_to: tuple[str, ...] | None = None  # the stacks of the role that has written `template`
 

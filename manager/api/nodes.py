@@ -19,6 +19,7 @@ from manager.api.node_removal import leaving_with
 from manager.ca import revocation
 from manager.specs.lookup import check_version, resolve
 from manager.store.store import Store, Tx, View
+from manager.volume_rules.nodes import name_of, to_type
 
 
 class Nodes:
@@ -64,7 +65,7 @@ class Nodes:
 
         def write(tx: Tx) -> str:
             node = find_node(tx, ref)
-            check_version(f"node {node.id}", node, version)
+            check_version(f"node {name_of(node)}", node, version)
             if node.spec.role is Role.MANAGER and spec.role is Role.WORKER:
                 self._check_demotion(tx, node)
             if node.spec.role is Role.WORKER and spec.role is Role.MANAGER:
@@ -90,7 +91,7 @@ class Nodes:
             has to call this function again.
             """
             node = find_node(tx, ref)
-            _check_removal(node, force)
+            _check_removal(tx, node, force)
             for task in tx.find(Task, node_id=node.id):
                 if tx.is_full:
                     return True
@@ -138,16 +139,16 @@ class Nodes:
         wanted = [n for n in view.find(Node) if n.spec.role is Role.MANAGER and n.id != node.id]
         if not wanted:
             raise Conflict(
-                f"attempting to demote the last manager of the swarm, node {node.id}; "
+                f"attempting to demote the last manager of the swarm, node {name_of(node)}; "
                 "promote another node first"
             )
         others = [info for info in self._managers() if info.votes and info.node_id != node.id]
         reachable = [info for info in others if info.reachability != "unreachable"]
         if others and len(reachable) <= len(others) // 2:
             raise Conflict(
-                f"can't demote node {node.id}: this would result in a loss of quorum, since only "
-                f"{len(reachable)} of the {len(others)} other managers can be reached; bring one "
-                "back first"
+                f"can't demote node {name_of(node)}: this would result in a loss of quorum, since "
+                f"only {len(reachable)} of the {len(others)} other managers can be reached; bring "
+                "one back first"
             )
 
 
@@ -175,15 +176,17 @@ def _names(node: Node) -> tuple[str, ...]:
     return tuple(name for name in (node.description.hostname, node.spec.name) if name)
 
 
-def _check_removal(node: Node, force: bool) -> None:
+def _check_removal(view: View, node: Node, force: bool) -> None:
+    is_running = not force and node.status.state is not NodeState.DOWN
     if Role.MANAGER in (node.spec.role, node.role):
+        then = "; then stop it or let it leave, or use --force" if is_running else ""
         raise Conflict(
-            f"node {node.id} is a cluster manager and is a member of the raft cluster. It must be "
-            f"demoted to worker before removal: node demote {node.id}"
+            f"node {name_of(node)} is a cluster manager. It must be demoted to worker before "
+            f"removal: shoal node demote {to_type(view, node.id)}{then}"
         )
-    if not force and node.status.state is not NodeState.DOWN:
+    if is_running:
         raise Conflict(
-            f"node {node.id} is not down ({node.status.state.value}) and can't be removed; "
+            f"node {name_of(node)} is not down ({node.status.state.value}) and can't be removed; "
             "stop it or let it leave first, or use --force"
         )
 

@@ -1,5 +1,7 @@
 """Finds settings of a service that are allowed, but probably do not have the expected effect."""
 
+import itertools
+
 from msgspec.structs import replace
 
 from common.model import extension_labels
@@ -15,6 +17,7 @@ from manager.specs import (
     defaults,
     extensions,
     local_volumes,
+    revisions,
     unnamed_volumes,
     update_order,
 )
@@ -81,7 +84,7 @@ def _gap_warnings(view: View, service: Service) -> list[str]:
     ):
         return []
     routed = (one for one in (service, *dependents(view, service)) if is_routed(one.spec))
-    if (front := next(routed, None)) is None:
+    if (front := next(routed, None)) is None or _has_had_gap(service):
         return []
     route = "its route" if front is service else f"the route of {front.spec.name}"
     return [
@@ -89,6 +92,20 @@ def _gap_warnings(view: View, service: Service) -> list[str]:
         "requests; if two tasks can share the files, write order: start-first under deploy: "
         "update_config: (or stop-first, if they cannot)"
     ]
+
+
+def _has_had_gap(service: Service) -> bool:
+    """Whether an earlier update with these settings has replaced the task, and so has warned."""
+
+    def settings(spec: ServiceSpec) -> object:
+        mounts = list(local_volumes.volume_mounts(spec.task_template))
+        return is_routed(spec), spec.update_config, spec.mode, mounts
+
+    earlier = (spec for _, spec in revisions.history(service)[1:])
+    return any(
+        new.task_template != old.task_template and settings(new) == settings(service.spec)
+        for new, old in itertools.pairwise(earlier)
+    )
 
 
 def _stop_first_warnings(service: Service) -> list[str]:

@@ -47,6 +47,7 @@ MEMORY_MIN = 4 << 20
 HEALTH_MIN_NS = 1_000_000
 
 _NAME = re.compile(r"^[a-zA-Z0-9](?:[a-zA-Z0-9_-]*[a-zA-Z0-9])?\Z")
+_BRACES = '{{"{{"}}'
 _MOUNTS = ("bind", "volume", "tmpfs", CLUSTER)
 _PROPAGATIONS = ("private", "rprivate", "shared", "rshared", "slave", "rslave")
 
@@ -136,7 +137,13 @@ def container(spec: ContainerSpec) -> None:
         if line.startswith("="):
             raise Invalid(f"environment variable {line[:80]!r} has no name; write NAME=VALUE")
     for text in _templates(spec):
-        task_template.check(text)
+        try:
+            task_template.check(text)
+        except Invalid as error:
+            if text not in spec.env:
+                raise
+            hint = "" if _BRACES in str(error) else f"; for the text {{{{, write {_BRACES}"
+            raise Invalid(f"variable {text.partition('=')[0][:80]}: {error}{hint}") from error
     files(spec)
     security_options(spec.privileges or {})
     if spec.isolation not in ("", "default"):

@@ -29,8 +29,12 @@ from manager.volume_rules.old_copies import OldCopies
 
 def waiting(view: View, service: Service, task: Task) -> Finding | None:
     """Return why `task` gets no node, if that has to do with the files of its volumes."""
-    if task.status.state.has_node or task.waits_for or not task.status.err:
+    if task.status.state.has_node or not task.status.err:
         return None
+    if task.waits_for:  # a lost node is worth knowing of before its dependency is back
+        located = homes.locate_all(view, service, task.slot, task.spec)
+        if all(nodes.is_ready(view, at.node_id) for at in located if at.node_id):
+            return None
     if service.volume_move is not None and task.status.reason is Reason.VOLUME_MOVING:
         return None
     for other, volume in homes.second_writer(view, service, task).values():

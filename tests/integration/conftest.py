@@ -43,6 +43,7 @@ LONG = (
     "test_node_add.py",
     "test_first_day.py",
     "test_guides.py",
+    "test_teamwork.py",
     "test_access.py",
     "test_deploy_role.py",
     "test_stack_builds.py",

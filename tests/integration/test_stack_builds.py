@@ -215,7 +215,7 @@ def test_only_changed_sources_replace_tasks_whichever_manager_is_asked(project: 
     os.utime(project.directory / "web/source.txt", (1, 1))  # as in another checkout
     assert "Nothing differs" in project.deploy()
     project.write("web/source.txt", "changed\n")
-    assert "to-be-built" in project.shoal("stack", "plan", project.name)
+    assert "(build)" in project.shoal("stack", "plan", project.name)
     assert project.inspect()["Spec"] == before
     project.deploy()
     assert project.program().startswith("changed ")

@@ -5,8 +5,8 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 # test_first_day.py types the commands of first-day.md, on machines with sshd, and test_migrate.py
-# those of from-docker.md, on machines with dockerd.
-_ELSEWHERE = ("first-day", "from-docker")
+# those of from-docker.md, on machines with dockerd. test_teamwork.py types variables.md.
+_ELSEWHERE = ("first-day", "from-docker", "variables")
 GUIDES = {path.stem: path for path in sorted(ROOT.glob("docs/guides/*.md"))}
 PAGES = {"README": ROOT / "README.md"} | {n: p for n, p in GUIDES.items() if n not in _ELSEWHERE}
 REGISTRY = "localhost:5001"

@@ -56,6 +56,21 @@ class SharedStore:
         """Whether this node may have files of shared images. Call it in a thread: it blocks."""
         return self._kept.is_dir()
 
+    def sizes(self) -> dict[str, int]:
+        """Return the bytes of each image by its digest. Call it in a thread: it blocks.
+
+        A file counts once, and not at all if it is also among the node's images.
+        """
+        found: dict[str, int] = {}
+        seen: set[str] = set()
+        for path in sorted(self._kept.glob("?" * 64)):
+            with contextlib.suppress(FileNotFoundError):  # it has expired meanwhile
+                names = set(path.read_text(errors="replace").split()) - seen
+                seen |= names
+                infos = ((self._blobs / name).stat() for name in names)
+                found[f"sha256:{path.name}"] = sum(i.st_size for i in infos if i.st_nlink == 1)
+        return found
+
     def local(self, digest: str) -> Path | None:
         """Return an undamaged file of this node with `digest`. Call it in a thread: it blocks."""
         paths = self.blob(digest), self._store.blob(digest)

@@ -22,6 +22,7 @@ _KINDS = {
     "Volumes": "VolumeUsage",
     "Build cache": "BuildCacheUsage",
     "Logs": "LogUsage",  # daemons before 0.4.0 do not measure them
+    "Shared images": "SharedImageUsage",
 }
 _AT_ONCE = 16  # number of containers whose resource use is requested at the same time
 _STATS = ("CONTAINER ID", "NAME", "CPU %", "MEM USAGE / LIMIT", "MEM %", "NET I/O", "BLOCK I/O",
@@ -162,6 +163,8 @@ def df(client: Client, verbose: bool, output: str) -> None:
     else:
         headings = ("TYPE", "TOTAL", "ACTIVE", "SIZE", "RECLAIMABLE")
         fmt.show(headings, df_rows(found), [], quiet=False, output=output)
+    if output == "table" and "SharedImageUsage" in found:
+        click.echo("\nShared images are removed a day after no service or rollback needs them.")
     if output == "table" and found.get("Largest"):
         click.echo(f"\nLargest: {found['Largest']}.")
 
@@ -218,6 +221,10 @@ _DETAILS: dict[str, tuple[tuple[str, ...], Callable[[dict[str, Any]], tuple[obje
             f"{fmt.ago(item['LastUsedAt'])} ago",
             item["Description"],
         ),
+    ),
+    "Shared images": (
+        ("DIGEST", "SIZE"),
+        lambda item: (fmt.short(item["Id"]), fmt.size(item["Size"])),
     ),
     "Logs": (
         ("CONTAINER ID", "NAME", "SIZE"),

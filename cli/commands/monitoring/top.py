@@ -17,6 +17,7 @@ from cli.daemon.errors import ApiError, CliError, HttpError
 from cli.flags.resolve_image import short_image
 from cli.flags.types import DURATION
 from cli.output import format as fmt
+from cli.output.fit_table import without_shared_host
 from cli.output.progress.drain import GONE
 from cli.output.screen import Screen, screen
 from cli.output.views.tasks import slot
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 PERIOD_NS = 2 * fmt.SECOND_NS
 # Seconds between the first requests. The managers know the CPU use only after several requests.
 _FIRST_S = 1.0
-_NODES = ("NODE", "STATUS", "AVAILABILITY", "TASKS", "CPU", "MEMORY")
+_NODES = ("NODE", "STATUS", "AVAILABILITY", "TASKS", "CPU", "TASK MEMORY", "TOTAL MEMORY")
 _SERVICES = ("SERVICE", "TASKS", "CPU", "MEMORY", "IMAGE", "UPDATE")
 _TASKS = ("TASK", "NODE", "STATE", "CPU", "MEMORY", "SINCE", "ERROR")
 _KEYS = "q: quit   c, m, n: tasks by CPU, memory, name"
@@ -117,6 +118,7 @@ def lines(state: ClusterState, order: str, *, width: int = 0, colours: bool = Fa
             fmt.state(node["Spec"]["Availability"]),
             len(own := [task for task in running if task.get("NodeID") == node["ID"]]),
             *_used(own, usage),
+            _total_memory(node),
         )
         for node in sorted(nodes, key=_hostname)
     ]
@@ -145,7 +147,7 @@ def _service_row(
     if update and update != "updating":  # add the reason why the update was paused or rolled back
         update += f": {status.get('Message', '')}"
     image = short_image(spec["TaskTemplate"].get("ContainerSpec", {}).get("Image", ""))
-    return spec["Name"], replicas(service), *_used(own, usage), image, update
+    return spec["Name"], replicas(service), *_used(own, usage), without_shared_host(image), update
 
 
 def _task_row(
@@ -200,6 +202,11 @@ def _used(tasks: list[Task], usage: dict[str, dict[str, Any]]) -> tuple[str, str
         return "-", "-"
     memory = fmt.binary_size(sum(figure["MemoryBytes"] for figure in figures))
     return (f"{100 * sum(cpus):.1f}%" if cpus else "-"), memory
+
+
+def _total_memory(node: Node) -> str:
+    size = node.get("Description", {}).get("Resources", {}).get("MemoryBytes")
+    return fmt.binary_size(size) if size else "-"
 
 
 def _hostname(node: Node) -> str:

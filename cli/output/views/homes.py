@@ -21,6 +21,7 @@ def show_homes(client: Client, services: Collection[str], *, news: Collection[st
         for home in homes:
             if home.get("ServiceID"):
                 sharers[home["Volume"], home["Node"]].add(home["Service"])
+        said: set[tuple[str, str]] = set()
         for home in homes:
             if home["Service"] not in (services if home["Left"] else news):
                 continue
@@ -32,7 +33,10 @@ def show_homes(client: Client, services: Collection[str], *, news: Collection[st
                 )
             elif not home.get("IsForAll", True):
                 continue  # the leader has warned that its replicas have different files
+            elif (volume, node) in said:
+                continue
             elif others := sharers[volume, node] - {service}:
+                said.add((volume, node))
                 text = (
                     f"{service}: its volume {volume} stays on {node}, where all its tasks share "
                     f"it with {', '.join(sorted(others))}"

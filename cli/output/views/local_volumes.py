@@ -51,7 +51,7 @@ def note_staying(client: Client, node_id: str, node: str) -> None:
     names = [
         each["Name"] + (f" (of {fmt.listed(each['Services'], 3)})" if each["Services"] else "")
         for each in sorted(found, key=lambda each: not each["Services"])
-        if each.get("State") != "mounted"
+        if each.get("State") != "mounted" and not _is_leftover(each)
     ]
     if names:
         text = f"draining moves no files. These volumes stay on {node}: {fmt.listed(names)}"
@@ -86,6 +86,12 @@ def _is_plain(volume: dict[str, Any]) -> bool:
     return is_named and volume["Driver"] == "local" and not volume.get("Options")
 
 
+def _is_leftover(volume: dict[str, Any]) -> bool:
+    from common.model.volume import origin_of  # imported here, as it takes long
+
+    return bool(origin_of(volume["Name"])) and not volume["Services"]
+
+
 def _row(volume: dict[str, Any]) -> tuple[str, ...]:
     size = fmt.size(volume["Size"]) if volume["Size"] >= 0 else "unknown"
     users = ", ".join((*volume["Services"], *(f"container {c}" for c in volume["Containers"])))
@@ -93,4 +99,6 @@ def _row(volume: dict[str, Any]) -> tuple[str, ...]:
     remedy = (
         f"copy it by hand: {obstacle}" if obstacle else f"shoal volume move {volume['Name']} NODE"
     )
+    if _is_leftover(volume):
+        remedy = "no need: a move or a restore has left this old copy"
     return volume["Name"], size, users or "-", remedy

@@ -270,7 +270,7 @@ USAGE = Rules(
     until("1.43", "Images.*.VirtualSize", "ImageUsage.Items.*.VirtualSize"),
     until("1.52", "LayersSize", "Images", "Containers", "Volumes", "BuildCache"),
     since("1.52", "ImageUsage", "ContainerUsage", "VolumeUsage", "BuildCacheUsage"),
-    since("1.52", "LogUsage", "Largest"),
+    since("1.52", "LogUsage", "SharedImageUsage", "Largest"),
 )
 
 # --- rules for request bodies, by the type of the body

@@ -42,7 +42,8 @@ class UsageRoutes:
         Before API 1.52, the response has lists of objects. Since then, it has totals, and lists
         only with `verbose`. Version 1.52 also has the old lists, unless the client sets `verbose`.
 
-        Shoal adds `LogUsage`, and `Largest` with the largest consumer and how to free its space.
+        Shoal adds `LogUsage`, `SharedImageUsage` on managers that keep built images, and `Largest`
+        with the largest consumer and how to free its space.
         """
         kinds = request.query.getall("type", []) or list(_KINDS)
         if unknown := set(kinds) - set(_KINDS):
@@ -56,6 +57,10 @@ class UsageRoutes:
                 logs = await read_in_thread(_logs, self._daemon.config.state_dir, items)
                 shown["LogUsage"] = _log_usage(items, logs, params.strict_flag(request, "verbose"))
                 found += logs
+            if kind == "image" and (held := await read_in_thread(self._daemon.images.shared.sizes)):
+                rows = [{"Id": digest, "Size": size} for digest, size in held.items()]
+                totals, _ = _sums(rows, [(size, True) for size in held.values()])
+                shown["SharedImageUsage"] = totals | {"Items": rows}
             sums, listed = _KINDS[kind]
             shown[sums] = usage | (
                 {"Items": items} if params.strict_flag(request, "verbose") else {}

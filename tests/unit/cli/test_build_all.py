@@ -40,7 +40,8 @@ class Daemon:
     def deployed(self) -> Any:
         return {spec["Name"]: copy.deepcopy(spec) for spec in self.specs}
 
-    def objects(self, *_: str, body: Iterator[bytes], **__: object) -> Iterator[dict[str, Any]]:
+    def objects(self, *_: str, body: Iterator[bytes], **more: Any) -> Iterator[dict[str, Any]]:
+        self.query = more["query"]
         list(body)
         self.builds += 1
         yield from self.output
@@ -113,6 +114,13 @@ def test_only_the_groups_permission_to_write_is_no_change(daemon: Daemon, mode, 
     daemon.deploy()
     (daemon.directory / "Dockerfile").chmod(mode)
     assert daemon.deploy() == [builds] * 3
+
+
+def test_no_cache_builds_unchanged_sources_from_the_start(daemon: Daemon) -> None:
+    daemon.write("compose.yaml", "services: {web: {build: {no_cache: true}}}")
+    assert [daemon.deploy(), daemon.deploy()] == [[1], [2]]
+    assert daemon.query["nocache"]
+    assert daemon.plan() != daemon.specs
 
 
 def test_a_plan_changes_nothing_but_the_image(daemon: Daemon) -> None:

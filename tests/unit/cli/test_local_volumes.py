@@ -23,6 +23,8 @@ def test_drain_plan_lists_local_volumes_with_users_and_remedies(
         "data     1.2MB     db             shoal volume move data NODE",
         "odd      unknown   container sh   copy it by hand: it is odd",
     ]
+    show_staying([DATA | {"Name": "data.moved-to-m2", "Services": []}], "m1")
+    assert "volume move" not in capsys.readouterr().out
     show_staying([], "m1")
     assert capsys.readouterr().out == "No local volume stays on m1\n"
 

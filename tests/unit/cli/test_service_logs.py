@@ -133,7 +133,7 @@ def test_stack_log_is_in_order_of_time(shop: dict[str, bytes]) -> None:
         "worker.1@one | bye",
     ]
     start = f"{dt.datetime(2024, 5, 1, 10, tzinfo=dt.UTC).astimezone():%Y-%m-%d %H:%M}"
-    assert run.stderr == f"worker.1@one | no queue\nNote: these logs begin at {start}\n"
+    assert run.stderr == f"Note: these logs begin at {start}\n"
 
 
 @pytest.mark.parametrize(

@@ -233,6 +233,14 @@ def test_a_mistake_changes_nothing(team, words, text):
     assert team.store.view().count(Deployment) == 1
 
 
+def test_a_placeholder_is_passed_on_or_refused_with_its_variable(team):
+    team.enter("ann", {"app.env": "FILTER=(uid={{username}})"})
+    team.run("stack deploy")
+    said = team.run("service update -d --no-resolve-image --env-add F={{user}} s_web", fails=True)
+    assert "variable F:" in said
+    assert '{{"{{"}}' in said
+
+
 def test_a_scale_stays_while_the_file_names_no_number(team):
     def deploy(tag, more=""):
         team.enter("ann", {"compose.yaml": f"services: {{web: {{image: 'web:{tag}'{more}}}}}"})

@@ -13,8 +13,8 @@ from cli.daemon.errors import HttpError
 from cli.output.screen import screen
 
 NODES = [
-    {"ID": "n1", "Description": {"Hostname": "m1"}, "Status": {"State": "ready"},
-     "Spec": {"Availability": "active"}},
+    {"ID": "n1", "Description": {"Hostname": "m1", "Resources": {"MemoryBytes": 1 << 30}},
+     "Status": {"State": "ready"}, "Spec": {"Availability": "active"}},
     {"ID": "n2", "Description": {"Hostname": "m2"}, "Status": {"State": "down"},
      "Spec": {"Availability": "drain"}},
 ]  # fmt: skip
@@ -51,8 +51,8 @@ def test_top_shows_nodes_services_and_sorted_tasks() -> None:
     shown = top.lines(top.ClusterState(NODES, SERVICES, TASKS, USAGE), "cpu")
     words = [" ".join(line.split()) for line in shown]
     assert words[0] == "1 of 2 nodes ready, 1 service, 2 of 3 tasks running"
-    assert "m1 Ready Active 2 100.0% 4MiB" in words
-    assert "m2 Down Drain 0 - -" in words
+    assert "m1 Ready Active 2 100.0% 4MiB 1GiB" in words
+    assert "m2 Down Drain 0 - - -" in words
     assert "web 2/3 100.0% 4MiB web:2 paused: t9 failed" in words
     assert [word.split()[0] for word in words[-3:]] == ["web.3", "web.2", "web.1"]
     assert words[-3].endswith("no room")

@@ -11,6 +11,7 @@ from common.model.mounts import DriverConfig, Mount, VolumeOptions
 from common.model.service import Service, UpdateConfig
 from common.model.task import ContainerSpec, TaskState
 from manager.api.service_warnings import warnings
+from manager.specs.revisions import with_revision
 from tests.support import build
 from tests.unit.manager.api.conftest import World
 
@@ -77,6 +78,14 @@ async def test_the_gap_of_a_route_is_named_when_its_only_task_is_replaced(
     new = web(**{"image": "web:2", "labels": ROUTED} | settings)
     assert "order: start-first" not in await said(world, new)  # nothing runs yet
     assert ("order: start-first" in await said(world, new, web(labels=ROUTED))) is has_gap
+
+
+async def test_the_gap_is_named_only_at_the_first_update(world: World) -> None:
+    service, texts = web(labels=ROUTED), []
+    for image in ("web:2", "web:3"):
+        service = with_revision(service, web(image, labels=ROUTED).spec, "", service.created_at)
+        texts.append(await said(world, service, web(labels=ROUTED)))
+    assert ["loses requests" in text for text in texts] == [True, False]
 
 
 async def test_the_gap_behind_a_routed_service_is_named(world: World) -> None:

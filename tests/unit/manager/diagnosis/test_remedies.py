@@ -477,6 +477,13 @@ async def test_a_node_is_to_be_removed_only_if_no_files_go_with_it(cluster, mode
     assert "m2" not in [problem["Name"] for problem in await cluster.problems()]
 
 
+async def test_a_lost_volume_is_named_while_its_service_waits_for_another(cluster):
+    await cluster.run(f"{DB} {ON_M1} db:1", f"{WEB} {ON_M1} {DATA} --depends-on db:healthy web:1")
+    await cluster.power("m1", on=False)
+    texts = [one["Text"] for one in await cluster.problems() if one["Name"] == "web"]
+    assert "waits for m1, which is down and has its volume data" in texts
+
+
 async def test_a_starting_database_and_those_that_wait_for_it_are_no_errors(cluster):
     starting = fails("", image("db"), TaskState.STARTING)
     await cause(cluster, [starting, f"{DB} db:1", f"{WEB} --depends-on db:healthy web:1"])

@@ -47,6 +47,8 @@ async def test_a_manager_keeps_all_platforms_until_nothing_needs_them(images: Im
     await images.shared.hold(name, images.shared_source(name, [], no_node), 0.0)
     await images.forget_shared([name.digest], lambda _: ())
     assert images.list() == []
+    blobs = images.shared.blob(name.digest).parent.iterdir()
+    assert images.shared.sizes() == {name.digest: sum(path.stat().st_size for path in blobs)}
     assert await images.shared.expire([name.digest], 2 * KEPT_S) == []
     assert await images.shared.expire([], 60.0) == []
     assert (await images.pull(name.key, platform="linux/arm64")).id == ids[1]
