@@ -4,6 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from common.model.node import Node
+from common.model.task import Task
+from tests.support import build
 
 
 @pytest.mark.parametrize("route", ["copy-from?path=/", "copy-to?path=/", "port-forward?port=80"])
@@ -12,7 +14,8 @@ async def test_transfers_need_the_right_to_exec(api, route):
         return (await api.call(role, "POST", f"/services/{service}/{route}"))[0]
 
     def install(tx, release: str) -> None:
-        for node in tx.find(Node):
+        for id in {task.node_id for task in tx.find(Task)}:
+            node = tx.get(Node, id) or replace(build.node("new"), id=id)
             engine = replace(node.description.engine, engine_version=release)
             tx.put(replace(node, description=replace(node.description, engine=engine)))
 
