@@ -46,6 +46,7 @@ class DockerIgnore:
             re.split(r"[*?[\\]", line)[0] for is_exception, line in _lines(text) if is_exception
         ]
         self.has_exceptions = bool(self._starts)
+        self._last = "", frozenset[int]()  # files of one directory are asked for in a row
 
     def may_include_below(self, directory: str) -> bool:
         """Whether an exception can match something in the excluded `directory`."""
@@ -54,15 +55,25 @@ class DockerIgnore:
 
     def __contains__(self, path: str) -> bool:
         """Whether `path`, relative to the context's root, is excluded from the build."""
-        parts, out = path.split("/"), False
-        applied: set[int] = set()  # the lines that changed the result for a directory above
-        for count in range(1, len(parts) + 1):
-            above, out = "/".join(parts[:count]), False
-            for line, (is_exception, expression) in enumerate(self._patterns):
-                if line in applied or (is_exception == out and expression.match(above)):
-                    applied.add(line)
-                    out = not is_exception
-        return out
+        if not self._patterns:
+            return False
+        directory = path.rpartition("/")[0]
+        if directory != (last := self._last)[0]:
+            applied: frozenset[int] = frozenset()
+            parts = directory.split("/") if directory else []
+            for count in range(1, len(parts) + 1):
+                applied = self._apply("/".join(parts[:count]), applied)[1]
+            last = self._last = directory, applied
+        return self._apply(path, last[1])[0]
+
+    def _apply(self, path: str, applied: frozenset[int]) -> tuple[bool, frozenset[int]]:
+        """`applied` are the lines that changed the result for a directory above `path`."""
+        out = False
+        for line, (is_exception, expression) in enumerate(self._patterns):
+            if line in applied or (is_exception == out and expression.match(path)):
+                applied |= {line}
+                out = not is_exception
+        return out, applied
 
 
 def _lines(text: str) -> Iterator[tuple[bool, str]]:

@@ -180,8 +180,11 @@ def digest(entries: Iterator[Entry], with_owner: bool) -> str:
 
 
 def _content(fd: int) -> bytes:
+    total = hashlib.sha256()  # `file_digest` would clear a large buffer for each small file
     with open_file(fd) as file:
-        return hashlib.file_digest(file, "sha256").digest()
+        while data := file.read(1 << 16):
+            total.update(data)
+    return total.digest()
 
 
 def read_file(root: int, path: str, limit: int) -> bytes:

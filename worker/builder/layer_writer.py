@@ -17,6 +17,7 @@ from worker.builder.file_modes import Change
 from worker.builder.file_tree import Entry, inner_path, open_file, opened
 from worker.engine.filesystem.tar_extractor import Owner
 from worker.engine.filesystem.tar_writer import FixedLengthReader, header
+from worker.images.tar.tar_output import TarOutput
 from worker.images.tar.tar_reader import ChunkReader, decompressed, members, most_bytes, tar_of
 from worker.images.tar.unpack import MAX_DEPTH, WHITEOUT
 
@@ -30,7 +31,7 @@ class LayerWriter:
     def __init__(
         self,
         image: int,
-        out: tarfile.TarFile,
+        out: TarOutput,
         now: int,
         owner: Owner | None,
         mode: Change | None,
@@ -295,8 +296,6 @@ class LayerWriter:
         else:
             self._files[member.name] = member.linkname if member.issym() else ""
         self._tar.addfile(member, content)
-        # Empty tarfile's list of members, which would otherwise fill the memory.
-        self._tar.members = []  # type: ignore[attr-defined]
 
 
 def is_archive(source: IO[bytes]) -> bool:

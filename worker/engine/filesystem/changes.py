@@ -23,6 +23,7 @@ from common.errors import Invalid
 from worker.engine.filesystem.rootfs import DIRECTORY, open_inside, reopen, true_path
 from worker.engine.filesystem.tar_writer import MAX_DEPTH, FixedLengthReader, header, tar_stream
 from worker.engine.model.container_store import MOUNTS
+from worker.images.tar.tar_output import TarOutput
 from worker.images.tar.unpack import OPAQUE, WHITEOUT
 from worker.runtime import syscalls as sc
 from worker.runtime.overlayfs import overlay
@@ -233,13 +234,11 @@ def write_layer(upper: Path, found: list[Change], out: IO[bytes]) -> None:
                 if change.kind == DELETED and change.path.rpartition("/")[0] in opaque:
                     continue  # overlayfs would list the whiteout, as a file that cannot be opened
                 _add(tar, top, change, links)
-                # Clear tarfile's list of members, which would otherwise fill the memory.
-                tar.members = []  # type: ignore[attr-defined]
     finally:
         os.close(top)
 
 
-def _add(tar: tarfile.TarFile, top: int, change: Change, links: dict[tuple[int, int], str]) -> None:
+def _add(tar: TarOutput, top: int, change: Change, links: dict[tuple[int, int], str]) -> None:
     name = change.path.lstrip("/")
     if len(os.fsencode(name)) >= _PATH_MAX:
         raise Invalid(f"the path {name[:80]}… has {_PATH_MAX} bytes or more: too long for an image")
@@ -259,9 +258,7 @@ def _add(tar: tarfile.TarFile, top: int, change: Change, links: dict[tuple[int, 
         tar.addfile(tarfile.TarInfo(f"{name}/{OPAQUE}"))
 
 
-def _add_member(
-    tar: tarfile.TarFile, fd: int, name: str, links: dict[tuple[int, int], str]
-) -> None:
+def _add_member(tar: TarOutput, fd: int, name: str, links: dict[tuple[int, int], str]) -> None:
     info = os.fstat(fd)
     member = header(fd, info, name)
     if member is None or _is_whiteout(info):

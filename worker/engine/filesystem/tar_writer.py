@@ -23,6 +23,7 @@ import msgspec
 from common.errors import Invalid, NotFound
 from worker.engine.config.userns_remap import NO_MAPPING, id_in_container
 from worker.engine.filesystem.rootfs import DIRECTORY, open_inside, reopen, true_path
+from worker.images.tar.tar_output import TarOutput
 from worker.runtime.plan import Mapping
 from worker.runtime.syscalls import is_of_kernel
 
@@ -199,26 +200,14 @@ def pack_root(root: int, out: IO[bytes]) -> None:
 
 
 @contextlib.contextmanager
-def tar_stream(out: IO[bytes]) -> Iterator[tarfile.TarFile]:
+def tar_stream(out: IO[bytes]) -> Iterator[TarOutput]:
     """Yield a tar to which files can be added. It is written to `out` piece by piece.
 
     After an error within this context, the end of the tar is missing.
     """
-    tar = tarfile.open(  # noqa: SIM115
-        fileobj=out,
-        mode="w|",
-        format=tarfile.PAX_FORMAT,
-        bufsize=_CHUNK,
-        encoding="utf-8",
-        errors="surrogateescape",
-    )
-    tar.copybufsize = _CHUNK  # type: ignore[attr-defined]
-    try:
-        yield tar
-        tar.close()
-    finally:
-        # Mark the tar as closed. Otherwise, tarfile writes again when the object is deleted.
-        tar.fileobj.closed = True  # type: ignore[attr-defined]
+    tar = TarOutput(out)
+    yield tar
+    tar.close()
 
 
 class _Packer:
@@ -226,7 +215,7 @@ class _Packer:
 
     def __init__(
         self,
-        tar: tarfile.TarFile,
+        tar: TarOutput,
         root: int,
         volumes: frozenset[str],
         tmpfs: frozenset[str],
@@ -258,8 +247,6 @@ class _Packer:
         if member.isdir() and not name:
             member.name = "/"
         self._tar.addfile(member)
-        # Clear tarfile's list of members, which would otherwise fill the memory.
-        self._tar.members = []  # type: ignore[attr-defined]
         if member.isdir():
             self.add_content(fd, f"{name}/", path, info.st_dev, depth)
 
@@ -325,7 +312,6 @@ class _Packer:
     def _add_file(self, fd: int, member: tarfile.TarInfo) -> None:
         with open(reopen(fd, os.O_RDONLY | os.O_NOATIME), "rb", buffering=0) as file:
             self._tar.addfile(member, FixedLengthReader(file, member.size))
-        self._tar.members = []  # type: ignore[attr-defined]
 
 
 class FixedLengthReader:

@@ -6,6 +6,7 @@ takes quadratic time for long headers, and blocks other threads meanwhile.
 """
 
 import itertools
+import re
 import tarfile
 from collections.abc import Callable, Iterable, Iterator
 from typing import IO, Any, Protocol
@@ -34,6 +35,13 @@ MAGIC_SIZE = 6  # number of bytes needed to recognize a compression
 _MAX_MEMBERS = 5_000_000
 _MIN_LIMIT = 2 * 1024**3  # every archive may unpack to at least this many bytes
 _RATIO = 100  # a large archive may unpack to at most this many times its size
+# A regular file without names of owners, as Go and Python write it: name, numbers and checksum
+_SIMPLE = re.compile(
+    rb"(.{100})([0-7]{7})\0([0-7]{7})\0([0-7]{7})\0([0-7]{11})\0([0-7]{11})\0([0-7]{6})\0 0"
+    rb"\0{100}ustar\x0000\0{64}[0\0]{16}\0{167}",
+    re.DOTALL,
+)
+_SIMPLE_SUM = sum(b" " * 8 + tarfile.REGTYPE + tarfile.POSIX_MAGIC)
 _BAD_HEADER: tuple[type[tarfile.TarError], ...] = (
     tarfile.InvalidHeaderError,  # type: ignore[attr-defined]
     tarfile.TruncatedHeaderError,  # type: ignore[attr-defined]
@@ -47,16 +55,29 @@ class ChunkReader:
 
     def __init__(self, chunks: Iterator[bytes]) -> None:
         self._chunks = chunks
-        self._rest = b""
+        self._buffer = b""
+        self._at = 0  # position in the buffer
+        self._position = 0
+
+    def peek(self, size: int) -> bytes:
+        while len(self._buffer) - self._at < size and (chunk := next(self._chunks, b"")):
+            self._buffer, self._at = self._buffer[self._at :] + chunk, 0
+        return self._buffer[self._at : self._at + size]
 
     def read(self, size: int) -> bytes:
-        while len(self._rest) < size:
-            chunk = next(self._chunks, b"")
-            if not chunk:
-                break
-            self._rest += chunk
-        data, self._rest = self._rest[:size], self._rest[size:]
+        data = self.peek(size)
+        self._at += len(data)
+        self._position += len(data)
         return data
+
+    def tell(self) -> int:
+        return self._position
+
+    def seek(self, position: int) -> None:
+        if position < self._position:
+            raise tarfile.StreamError("seeking backwards is not allowed")
+        while position > self._position and self.read(min(position - self._position, _CHUNK)):
+            pass
 
 
 class SafeTarInfo(tarfile.TarInfo):
@@ -183,8 +204,7 @@ def plain_tar(pieces: ChunkReader) -> tarfile.TarFile:
     """Open an uncompressed archive, which can be read only once."""
     tar: tarfile.TarFile = tarfile.open(  # noqa: SIM115
         fileobj=pieces,  # type: ignore[call-overload]
-        mode="r|",
-        bufsize=_CHUNK,
+        mode="r:",  # "r|" would copy its whole buffer for each read
         tarinfo=SafeTarInfo,
         encoding="utf-8",
         errors="surrogateescape",
@@ -214,11 +234,44 @@ def _after(member: tarfile.TarInfo, tar: tarfile.TarFile) -> tarfile.TarInfo | N
     archive for `docker build -f` with a Dockerfile outside the context.
     """
     try:
-        return tar.next()
+        return _next_simple(tar) or tar.next()
     except tarfile.ReadError:
         if tar.fileobj.tell() < member.offset_data + member.size:
             raise
         return None
+
+
+def _next_simple(tar: Any) -> tarfile.TarInfo | None:
+    """Return the next member if it is a file with a simple header, faster than tarfile."""
+    reader = tar.fileobj
+    if not isinstance(reader, ChunkReader) or not 0 <= (gap := tar.offset - reader.tell()) < 512:
+        return None
+    block = reader.peek(gap + tarfile.BLOCKSIZE)[gap:]
+    if not (found := _SIMPLE.fullmatch(block)):
+        return None
+    name, mode, uid, gid, size, mtime, checksum = found.groups()
+    if int(checksum, 8) != sum(block[:148]) + sum(block[329:345]) + _SIMPLE_SUM:
+        return None
+    member = tarfile.TarInfo(name.partition(b"\0")[0].decode(tar.encoding, tar.errors))
+    member.mode, member.uid, member.gid = int(mode, 8), int(uid, 8), int(gid, 8)
+    member.size, member.mtime = int(size, 8), int(mtime, 8)
+    member.offset, member.offset_data = tar.offset, tar.offset + tarfile.BLOCKSIZE
+    tar.offset = member.offset_data + member.size + -member.size % tarfile.BLOCKSIZE
+    reader.read(gap + tarfile.BLOCKSIZE)
+    return member
+
+
+def contents(tar: tarfile.TarFile, member: tarfile.TarInfo) -> Iterator[bytes]:
+    """Yield the data of a regular file. Raises tarfile's errors."""
+    source: Any = tar.fileobj
+    if member.issparse() or source.tell() != member.offset_data:
+        source = tar.extractfile(member)
+    left = member.size
+    while left:
+        if not (data := source.read(min(left, _CHUNK))):
+            raise tarfile.ReadError("unexpected end of data")
+        left -= len(data)
+        yield data
 
 
 def compression(head: bytes) -> str:

@@ -23,7 +23,7 @@ import msgspec
 
 from common.errors import Invalid, ShoalError
 from worker.images.tar import implied_directories
-from worker.images.tar.tar_reader import ChunkReader, decompressed, members, plain_tar
+from worker.images.tar.tar_reader import ChunkReader, contents, decompressed, members, plain_tar
 from worker.runtime.syscalls import RESOLVE_IN_ROOT, RESOLVE_NO_MAGICLINKS, openat2
 
 _RESOLVE = RESOLVE_IN_ROOT | RESOLVE_NO_MAGICLINKS
@@ -176,14 +176,16 @@ class Tree:
     def _file(self, parent: int, base: str, member: tarfile.TarInfo, tar: tarfile.TarFile) -> None:
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
         descriptor = os.open(base, flags, 0o600, dir_fd=parent)
-        with os.fdopen(descriptor, "wb") as out:
-            source = tar.extractfile(member)
-            assert source is not None
-            while chunk := source.read(_CHUNK):
-                self.size += out.write(chunk)
-            out.flush()
+        try:
+            for chunk in contents(tar, member):
+                written = 0
+                while written < len(chunk):
+                    written += os.write(descriptor, chunk[written:])
+                self.size += written
             self._set_attributes(descriptor, member)
             os.utime(descriptor, (member.mtime, member.mtime))
+        finally:
+            os.close(descriptor)
 
     def _hard_link(self, parent: int, base: str, member: tarfile.TarInfo) -> None:
         """Create a hard link to a file of the same layer.
