@@ -72,6 +72,11 @@ class Client:
 
             self._shared_login = ssh.SharedLogin(ssh.parse(host))
 
+    def start_login(self) -> None:
+        """Let ssh log in while the command prepares its first request."""
+        if self._shared_login is not None:
+            self._shared_login.start()
+
     def check_shoal(self) -> None:
         """Raise CliError if the user chose the address of another program, such as Docker.
 
@@ -185,6 +190,8 @@ class Client:
         if response.status >= 400:
             code = response.headers.get(reasons.HEADER.lower(), "")
             raise ApiError(response.status, _message(response), code)
+        if self._refusal is None and response.headers.get("server") == "Shoal":
+            self._refusal = ""  # spares the round trip of `check_shoal`
         stale = response.headers.get("shoal-stale")
         self.was_stale |= stale is not None
         if stale is not None and self._note is not None:

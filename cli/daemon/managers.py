@@ -53,6 +53,9 @@ class Managers(Client):
         self._chosen: Client | None = None
         self._failure = ""
 
+    def start_login(self) -> None:
+        self._clients[0].start_login()
+
     def connection(self, timeout_s: float | None = TIMEOUT_S) -> Connection:
         return self._choice().connection(timeout_s)
 

@@ -110,6 +110,13 @@ class SharedLogin:
         self._link: _Link | None = None
         self._can_share = True
         self._logins = 0
+        self._started: _Link | None = None
+
+    def start(self) -> None:
+        """Start ssh for the first connection, without waiting for it."""
+        if self._link is None and self._started is None:
+            with contextlib.suppress(CliError):  # `connection` reports it
+                self._started = _Link(self._destination)
 
     def connection(self, timeout: float | None) -> Connection:
         """Log in if necessary. Raises CliError if ssh cannot be run."""
@@ -118,7 +125,7 @@ class SharedLogin:
             # Threads that have waited for a login share its failure, instead of trying one by one.
             is_over = self._link is None or self._link.multiplexer.has_ended
             if self._can_share and is_over and self._logins == earlier_logins:
-                self._link = _Link(self._destination)
+                self._link, self._started = self._started or _Link(self._destination), None
                 self._can_share = self._link.log_in()
                 self._logins += 1
             if self._link is None or not self._can_share:

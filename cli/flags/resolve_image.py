@@ -5,7 +5,6 @@ watches can require the digest instead.
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from functools import cache
 from typing import Any
 
 import click
@@ -70,17 +69,22 @@ def pin_all(
     """
     if when == "never" or not services:
         return
+    from cli.daemon.parallel import ask_each  # imported here, as lists need no threads
+
     there = client.get("/services", filters={"label": [f"{extension_labels.STACK}={stack}"]})
     present = {each["Spec"]["Name"]: each["Spec"]["TaskTemplate"] for each in there}
-    ask = cache(lambda image: _ask(client, image))  # several services may use the same image
     unknown: dict[str, CliError] = {}
+    plans = []
     for spec in services:
-        template = spec["TaskTemplate"]
-        image = template["ContainerSpec"]["Image"]
-        before = present.get(spec["Name"], {})
-        last = (before.get("ContainerSpec") or {}).get("Image", "")
+        image = spec["TaskTemplate"]["ContainerSpec"]["Image"]
+        last = (present.get(spec["Name"], {}).get("ContainerSpec") or {}).get("Image", "")
         is_same = "@" in last and (last == image or short_image(last) == _familiar(image))
-        told = None if is_same and when == "changed" else ask(image)
+        plans.append((spec, image, last, is_same))
+    wanted = (image for _, image, _, is_same in plans if not (is_same and when == "changed"))
+    answers = ask_each(wanted, lambda image: _ask(client, image))
+    for spec, image, last, is_same in plans:
+        template, before = spec["TaskTemplate"], present.get(spec["Name"], {})
+        told = None if is_same and when == "changed" else answers[image]
         if isinstance(told, CliError) and when == "require":
             raise _refusal(image, told)
         if is_same and not isinstance(told, tuple):

@@ -74,11 +74,11 @@ class Builder:
         return self._caches.in_use()
 
     async def build(
-        self, request: Request, chunks: AsyncIterator[bytes] | None, report: Report
+        self, request: Request, chunks: AsyncIterator[bytes] | Path | None, report: Report
     ) -> str:
         """Build an image, and return its id.
 
-        `chunks` is the build context as a tar archive; None if `request` says how to get the files.
+        `chunks` is the build context as a tar or a directory; None if `request` says where it is.
         `report` gets messages in Docker's format. To end the build, cancel this call.
 
         Raises ShoalError. Most errors about the Dockerfile's syntax come before the first message.
@@ -209,7 +209,10 @@ class Builder:
 
 
 async def _dockerfile_text(
-    request: Request, chunks: AsyncIterator[bytes] | None, context: contexts.Context, keep_git: bool
+    request: Request,
+    chunks: AsyncIterator[bytes] | Path | None,
+    context: contexts.Context,
+    keep_git: bool,
 ) -> str:
     """Return the text of the Dockerfile. If it is among the files of the context, get all files.
 
@@ -217,6 +220,8 @@ async def _dockerfile_text(
     """
     if request.remote:
         root = await context.take_remote(request.remote, request.client, keep_git=keep_git)
+    elif isinstance(chunks, Path):
+        root = context.take_directory(chunks)
     elif chunks is not None:
         root = await context.take_all(chunks)
     else:

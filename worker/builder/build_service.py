@@ -20,6 +20,7 @@ from common.disk.remove_tree import remove_tree
 from common.errors import ShoalError, Unavailable
 from worker.background_tasks import BackgroundTasks
 from worker.builder import disk_reserve
+from worker.builder.kept_contexts import Kept, KeptContexts, Key
 from worker.engine.engine import Engine
 from worker.engine.model.container import BUILD
 from worker.images.image_service import Images
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
 
 # Docker's names for the results of steps, and for the directories of `RUN --mount=type=cache`.
 REGULAR, MOUNT = "regular", "exec.cachemount"
+CONTEXT = "source.local"
 _SHRINK_S = 600.0
 _SHARE = 10  # the build cache may use 1/10 of the disk
 _REMEMBERED = 1000  # images of tenants, which share them right after the build
@@ -86,6 +88,7 @@ class Builds:
         self._images = images
         self._clock = clock
         self._running, self._mounts = directory / "running", directory / "mounts"
+        self.contexts = KeptContexts(self._running, clock)
         self._background = BackgroundTasks()
         self._under_way: set[asyncio.Task[str]] = set()
         self._builder: Builder | None = None
@@ -165,8 +168,16 @@ class Builds:
         state_dir = self._running.parent.parent  # each of its directories may be on another disk
         disks = (self._running, state_dir / "images", state_dir / "containers")
         await disk_reserve.check(disks, self._free_cache, disk_reserve.HEADROOM)
+
+        async def build(builder: "Builder") -> str:
+            if not request.kept_as or chunks is None:
+                return await builder.build(request, chunks, report)
+            key = request.user, request.kept_as
+            async with self.contexts.update(key, request.kept_version, chunks) as directory:
+                return await builder.build(request, directory, report)
+
         try:
-            work = self._builder.build(request, chunks, report)
+            work = build(self._builder)
             watch = disk_reserve.watch(disks, self._free_cache)
             async with race(work, watch, cancel_once=True, name="build") as (working, watching):
                 if not working.done():
@@ -226,6 +237,7 @@ class Builds:
             for step in self._images.build_cache
         ]
         found += await read_in_thread(self._directories, self._busy_mounts())
+        found += await read_in_thread(_contexts, dict(self.contexts.kept))
         return sorted(found, key=lambda one: one.used)
 
     def _count_layers(self, step: Step, counted: set[str]) -> int:
@@ -277,6 +289,10 @@ class Builds:
                     continue
                 await self._images.build_cache.forget(one.step)
                 freed += layers.remove(one.step)
+            elif one.kind == CONTEXT:
+                if not await self.contexts.discard(one.key):
+                    continue
+                freed += one.size
             else:
                 if one.key in self._busy_mounts() or not (self._mounts / one.key).exists():
                     continue
@@ -297,6 +313,17 @@ class Builds:
         gone = self._running / secrets.token_hex(8)  # a new directory would not fit on a full disk
         mount.rename(gone)  # noqa: ASYNC240  no build may start to use it before
         await run_in_thread_shielded(remove_tree, gone)
+
+
+def _contexts(kept: dict[Key, Kept]) -> list[Cached]:
+    found = []
+    for (_, name), (path, used) in kept.items():
+        with contextlib.suppress(FileNotFoundError):  # a build has taken it
+            told, size = f"build context of {name}", disk_usage(path)
+            found.append(
+                Cached(key=path.name, kind=CONTEXT, told=told, size=size, created=used, used=used)
+            )
+    return found
 
 
 class _CachedLayers:

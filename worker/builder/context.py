@@ -77,6 +77,10 @@ class Context:
                 return await self.take_all(_read_all(file))
             file.rename(directory / DEFAULT)
             self.is_dockerfile = True
+        return self.take_directory(directory)
+
+    def take_directory(self, directory: Path) -> int:
+        """Use the files in `directory`, and return its descriptor."""
         root = os.open(directory, os.O_PATH | os.O_DIRECTORY)
         self.directories[root], self._roots[_ALL] = directory, root
         return root

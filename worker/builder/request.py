@@ -112,6 +112,8 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     text: str | None = None
     ask: Ask | None = None
     remote: str = ""
+    kept_as: str = ""  # the client sends only changes to the context with this name
+    kept_version: str = ""
     names: tuple[Reference, ...] = ()
     arguments: Mapping[str, str | None] = {}
     labels: Mapping[str, str] = {}

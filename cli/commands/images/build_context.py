@@ -7,7 +7,7 @@ import hashlib
 import os
 import stat
 import tarfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import IO, NamedTuple
 
@@ -19,7 +19,7 @@ CHUNK = 1024 * 1024
 # Name in the archive for a Dockerfile from standard input, from another directory, or behind a link
 _ELSEWHERE = ".dockerfile-from-elsewhere"
 _PACKED = (b"\x1f\x8b", b"BZh", b"\xfd7zXZ")
-_Piece = tarfile.TarInfo | bytes  # the header of a file, or some of its data
+Piece = tarfile.TarInfo | bytes  # the header of a file, or some of its data
 
 
 class Context(NamedTuple):
@@ -33,8 +33,52 @@ class Context(NamedTuple):
     digest: Callable[[], str] = str
 
 
+class Files:
+    """The files of a directory that belong to a build context, and `more` by name."""
+
+    def __init__(
+        self, directory: Path, ignored: DockerIgnore, dockerfile: str, more: dict[str, bytes]
+    ) -> None:
+        self._directory, self._ignored = directory, ignored
+        self.dockerfile, self.more = dockerfile, more
+        # The daemon needs these files, and removes them itself if they are ignored.
+        self.always = {dockerfile, FILE, *names(dockerfile)}
+        self.ending = b"".join(_text(name, data) for name, data in more.items()) + _END
+
+    def members(self, paths: Iterable[str] = ()) -> Iterator[Piece]:
+        """Yield the files at `paths`, or all. In a tar, `ending` follows. Raises CliError."""
+        linked: dict[tuple[int, int], str] = {}
+        prefix = os.path.join(self._directory, "").removeprefix("./")
+        try:
+            for path in paths or _walk(self._directory, "", self._ignored, self.always):
+                yield from _member(prefix + path, path, linked)
+        except OSError as error:
+            name = error.filename or self._directory
+            raise CliError(f"cannot read {name}: {error.strerror}; ignore it in {FILE}?") from error
+
+    def context(self) -> Context:
+        total = hashlib.sha256()
+
+        def chunks() -> Iterator[bytes]:
+            waiting = bytearray()  # each chunk costs a frame of HTTP, and one of the multiplexer
+            for piece in self.members():
+                total.update(for_digest(piece))
+                waiting += for_tar(piece)
+                if len(waiting) >= CHUNK // 16:
+                    yield bytes(waiting)
+                    waiting.clear()
+            total.update(self.ending)
+            yield bytes(waiting + self.ending)
+
+        return Context(chunks(), self.dockerfile, total.hexdigest)
+
+
 def from_directory(directory: Path, dockerfile: str, stdin: IO[bytes]) -> Context:
-    """Return the build context for a directory. Raises CliError.
+    return select_files(directory, dockerfile, stdin).context()
+
+
+def select_files(directory: Path, dockerfile: str, stdin: IO[bytes]) -> Files:
+    """Return the files of a directory's build context. Raises CliError.
 
     `dockerfile` is a path, "" for the Dockerfile in the directory, or "-" for standard input.
     """
@@ -69,19 +113,18 @@ def from_directory(directory: Path, dockerfile: str, stdin: IO[bytes]) -> Contex
     if extra:
         own = f"{name}{FILE}"
         more = {name: extra, own: f"{text}\n{name}\n{own}\n".encode()}
-    total = hashlib.sha256()
+    return Files(directory, DockerIgnore(text), name, more)
 
-    def chunks() -> Iterator[bytes]:
-        for piece in _packed(directory, DockerIgnore(text), name, more):
-            if isinstance(piece, bytes):
-                total.update(piece)
-                yield piece
-            else:
-                yield _head(piece)
-                fields = piece.name, piece.type, _counted(piece.mode), piece.size, piece.linkname
-                total.update(ascii(fields).encode())
 
-    return Context(chunks(), name, total.hexdigest)
+def for_tar(piece: Piece) -> bytes:
+    return piece if isinstance(piece, bytes) else _head(piece)
+
+
+def for_digest(piece: Piece) -> bytes:
+    if isinstance(piece, bytes):
+        return piece
+    fields = piece.name, piece.type, _counted(piece.mode), piece.size, piece.linkname
+    return ascii(fields).encode()
 
 
 def _counted(mode: int) -> int:
@@ -140,23 +183,6 @@ def _ignored(listings: list[Path]) -> str:
     return ""
 
 
-def _packed(
-    directory: Path, ignored: DockerIgnore, dockerfile: str, more: dict[str, bytes]
-) -> Iterator[_Piece]:
-    # Always send these files. The daemon needs them, and removes them itself if they are ignored.
-    always = {dockerfile, FILE, *names(dockerfile)}
-    linked: dict[tuple[int, int], str] = {}
-    try:
-        for path in _walk(directory, "", ignored, always):
-            yield from _member(directory / path, path, linked)
-    except OSError as error:
-        name = error.filename or directory
-        raise CliError(f"cannot read {name}: {error.strerror}; ignore it in {FILE}?") from error
-    for name, data in more.items():
-        yield _text(name, data)
-    yield _END
-
-
 def _walk(directory: Path, below: str, ignored: DockerIgnore, always: set[str]) -> Iterator[str]:
     try:
         entries = sorted(os.scandir(directory / below), key=lambda entry: entry.name)
@@ -181,9 +207,9 @@ def _walk(directory: Path, below: str, ignored: DockerIgnore, always: set[str]) 
                     yield inner
 
 
-def _member(path: Path, name: str, linked: dict[tuple[int, int], str]) -> Iterator[_Piece]:
+def _member(path: str, name: str, linked: dict[tuple[int, int], str]) -> Iterator[Piece]:
     """`linked` collects the first name of each file with hard links, by its device and inode."""
-    info = path.lstat()
+    info = os.lstat(path)
     member = tarfile.TarInfo(name)
     member.mode, member.mtime = stat.S_IMODE(info.st_mode), int(info.st_mtime)
     if stat.S_ISLNK(info.st_mode):
@@ -201,8 +227,8 @@ def _member(path: Path, name: str, linked: dict[tuple[int, int], str]) -> Iterat
     yield member
 
 
-def _file(path: Path, member: tarfile.TarInfo) -> Iterator[_Piece]:
-    with path.open("rb") as source:
+def _file(path: str, member: tarfile.TarInfo) -> Iterator[Piece]:
+    with open(path, "rb", buffering=0) as source:
         member.size = left = os.fstat(source.fileno()).st_size
         yield member
         while left:

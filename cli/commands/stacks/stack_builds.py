@@ -10,16 +10,19 @@ import hashlib
 import io
 import json
 import re
+import tempfile
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import click
 
 from cli.commands.images import build_context
+from cli.commands.images.context_changes import Scan
 from cli.daemon.client import Client
 from cli.daemon.credentials import every_login
-from cli.daemon.errors import CliError, HttpError, if_found
+from cli.daemon.errors import ApiError, CliError, HttpError, if_found
+from cli.daemon.parallel import ask_each
 from cli.flags.resolve_image import Spec, keep_image, put_shared, share
 from cli.output.progress.build_log import BuildLog
 from common.compose.builds import Build, repository, unbuilt
@@ -32,14 +35,20 @@ _BUILT = re.compile(r"Successfully built ([0-9a-f]{12})\n")
 class _Group(NamedTuple):
     """The services that have the same build.
 
-    `deployed` has their deployed specs by name, and {} for a new service. `sources` is the digest
-    of the build's inputs, or "" if there is nothing to compare it with.
+    `deployed` has their deployed specs by name, and {} for a new service. `kept_as` is the name
+    under which the node keeps the context.
     """
 
     build: Build
     specs: list[Spec]
     deployed: dict[str, Spec]
-    sources: str
+    scan: Scan
+    kept_as: str
+
+    @property
+    def sources(self) -> str:
+        """The digest of the build's inputs."""
+        return _sources(self.build, self.scan.files.dockerfile, self.scan.digest)
 
     @property
     def title(self) -> str:
@@ -69,7 +78,7 @@ def build_all(
     groups = _groups(stack, builds, deployed)
     last_built = 0
     for index, group in enumerate(groups):
-        with _changing_nothing(group):
+        with _changing_nothing(group.title):
             sources, shared = (
                 group.sources,
                 {} if again or group.build.no_cache else _reused(client, group),
@@ -80,7 +89,7 @@ def build_all(
                 with BuildLog(group.title, verbose=verbose and not quiet, quiet=quiet) as log:
                     ids, sources = _build(client, group, log)
                     log.status("copying the image to the managers")
-                    shared = {name: share(client, ids, repository(name)) for name in group.deployed}
+                    shared = ask_each(group.deployed, functools.partial(_share_as, client, ids))
                 text = f"built in {time.monotonic() - began:.0f} s"
         for spec in group.specs:
             put_shared(spec["TaskTemplate"], shared[spec["Name"]])
@@ -89,9 +98,8 @@ def build_all(
             click.echo(f"{group.title}: {text}")
     # No service names the earlier images yet, so they may have expired during the later builds.
     for group in groups[:last_built]:
-        with _changing_nothing(group):
-            for image in dict.fromkeys(map(_image, group.specs)):
-                share(client, [image], None)
+        with _changing_nothing(group.title):
+            ask_each(map(_image, group.specs), lambda image: share(client, [image], None))
 
 
 def plan_all(stack: Spec, builds: Mapping[str, Build], deployed: Mapping[str, Spec]) -> None:
@@ -108,14 +116,14 @@ def plan_all(stack: Spec, builds: Mapping[str, Build], deployed: Mapping[str, Sp
 
 
 @contextlib.contextmanager
-def _changing_nothing(group: _Group) -> Iterator[None]:
+def _changing_nothing(title: str) -> Iterator[None]:
     try:
         yield
     except CliError as error:
-        raise CliError(f"{group.title}: {error}; the stack was not changed") from error
+        raise CliError(f"{title}: {error}; the stack was not changed") from error
     except (ConnectionResetError, TimeoutError, HttpError) as error:
         lost = "the connection to the daemon was lost"
-        raise CliError(f"{group.title}: {lost}; the stack was not changed") from error
+        raise CliError(f"{title}: {lost}; the stack was not changed") from error
 
 
 def _groups(stack: Spec, builds: Mapping[str, Build], deployed: Mapping[str, Spec]) -> list[_Group]:
@@ -126,14 +134,13 @@ def _groups(stack: Spec, builds: Mapping[str, Build], deployed: Mapping[str, Spe
             continue
         specs = [spec for spec in stack["Services"] if builds.get(spec["Name"]) == build]
         before = {spec["Name"]: deployed.get(spec["Name"], {}) for spec in specs}
-        group = _Group(build, specs, before, "")
-        with _changing_nothing(group):
-            context = _context(build)
-            if any(map(_label_of, before.values())):
-                for _ in context.chunks:
-                    pass
-                group = group._replace(sources=_sources(build, context))
-        found.append(group)
+        # Builds that differ only in their target or arguments read their files once.
+        same = (one for one in found if _files_of(one.build) == _files_of(build))
+        if other := next(same, None):
+            found.append(_Group(build, specs, before, other.scan, other.kept_as))
+            continue
+        with _changing_nothing(", ".join(before)):
+            found.append(_Group(build, specs, before, _scan(build), specs[0]["Name"]))
     return found
 
 
@@ -152,18 +159,21 @@ def _reused(client: Client, group: _Group) -> dict[str, Spec]:
     return found
 
 
-def _context(build: Build) -> build_context.Context:
+def _files_of(build: Build) -> object:
+    return build.context, build.dockerfile
+
+
+def _scan(build: Build) -> Scan:
     if not any(path.is_file() for path in build.dockerfiles):
         raise CliError(
             f"there is no {build.dockerfiles[0]}; correct context: or dockerfile: under build:"
         )
-    return build_context.from_directory(build.context, build.dockerfile, io.BytesIO())
+    return Scan(build_context.select_files(build.context, build.dockerfile, io.BytesIO()))
 
 
-def _sources(build: Build, context: build_context.Context) -> str:
-    """Return the digest of a build's inputs. All chunks of `context` must have been read."""
-    settings = context.dockerfile, build.arguments, build.target, build.platforms
-    return _digest(context.digest(), settings, sorted(build.secrets))
+def _sources(build: Build, dockerfile: str, files: str) -> str:
+    settings = dockerfile, build.arguments, build.target, build.platforms
+    return _digest(files, settings, sorted(build.secrets))
 
 
 def _label(sources: str, image: str) -> str:
@@ -182,6 +192,10 @@ def _image(spec: Spec) -> str:
     return str(spec.get("TaskTemplate", {}).get("ContainerSpec", {}).get("Image", ""))
 
 
+def _share_as(client: Client, ids: list[str], service: str) -> Spec:
+    return share(client, ids, repository(service))
+
+
 def _still_shared(client: Client, image: str) -> Spec | None:
     """Make sure that a majority of managers has `image`. Return None if it is lost."""
     return if_found(lambda: share(client, [image], None))
@@ -192,10 +206,9 @@ def _build(client: Client, group: _Group, log: BuildLog) -> tuple[list[str], str
     build, ids = group.build, []
     deployed = next(filter(is_shared, map(_image, group.deployed.values())), None)
     for platform in build.platforms or (None,):
-        context = _context(build)
         with _session(client, build) as session:
             query: dict[str, object] = {
-                "dockerfile": context.dockerfile,
+                "dockerfile": group.scan.files.dockerfile,
                 "buildargs": build.arguments or None,
                 "target": build.target or None,
                 "platform": platform,
@@ -204,16 +217,51 @@ def _build(client: Client, group: _Group, log: BuildLog) -> tuple[list[str], str
                 "background": True,
                 "session": session,
             }
-            objects = client.objects(
-                "POST",
-                "/build",
-                query=query,
-                body=context.chunks,
-                content_type="application/x-tar",
-                headers=every_login(),
-            )
-            ids.append(_follow(objects, log))
-    return ids, _sources(build, context)
+            post = functools.partial(_post_build, client, query, log)
+            if id := _build_changes(client, group, post):
+                files = group.scan.digest
+            else:
+                context = group.scan.files.context()
+                id, files = post(context.chunks), context.digest()
+            ids.append(id)
+    return ids, _sources(build, group.scan.files.dockerfile, files)
+
+
+def _build_changes(client: Client, group: _Group, post: Callable[..., str]) -> str:
+    """Build from the context that the node keeps. Return "" if it needs a plain tar."""
+    if not group.scan.is_worth_keeping or group.build.no_cache:
+        return ""
+    kept = if_found(lambda: client.get("/shoal/build-context", keptAs=group.kept_as))
+    if kept is None:  # before release 0.5.0
+        return ""
+    with contextlib.ExitStack() as stack:
+        try:
+            spool = stack.enter_context(tempfile.TemporaryFile())
+            body = group.scan.changes(kept["Fingerprints"], spool)
+        except OSError:  # no room for the temporary file
+            with contextlib.suppress(OSError):
+                stack.close()
+            return ""
+        try:
+            return post(body, keptAs=group.kept_as, keptVersion=kept["Version"])
+        except ApiError as error:
+            if error.status != 409:  # another build has taken the context
+                raise
+    return ""
+
+
+def _post_build(
+    client: Client, query: dict[str, object], log: BuildLog, body: Iterator[bytes], **more: object
+) -> str:
+    objects = client.objects(
+        "POST",
+        "/build",
+        query=query | more,
+        body=body,
+        content_type="application/x-tar",
+        headers=every_login(),
+    )
+    return _follow(objects, log)
 
 
 def _session(client: Client, build: Build) -> contextlib.AbstractContextManager[str | None]:

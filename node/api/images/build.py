@@ -23,7 +23,7 @@ from node.api.images.tenants import confined
 from node.api.server import params
 from node.api.server.backend import Backend
 from node.api.server.own_stacks import HOW_TO_BUILD
-from node.api.server.route import Route
+from node.api.server.route import Route, json_response
 from node.api.server.streaming import start
 from node.listeners.http_connection import is_disconnected
 from worker.builder.request import HOST_NETWORK, ClientWithLogins, Request
@@ -40,7 +40,18 @@ class BuildRoutes:
         self._kit = BuildKit(daemon)
 
     def routes(self) -> list[Route]:
-        return [Route("POST", "/build", self.build), *self._kit.routes()]
+        return [
+            Route("POST", "/build", self.build),
+            Route("GET", "/shoal/build-context", self.kept_context),
+            *self._kit.routes(),
+        ]
+
+    async def kept_context(self, request: web.Request) -> web.StreamResponse:
+        """Say which files this node has kept from the caller's last build with `keptAs`."""
+        caller = restricted_caller()
+        key = caller.tenant if caller else "", request.query.get("keptAs", "")
+        version, fingerprints = await self._daemon.builds.contexts.listing(key)
+        return json_response({"Version": version, "Fingerprints": fingerprints})
 
     async def build(self, request: web.Request) -> web.StreamResponse:
         """Build an image. The build is cancelled if its client disconnects."""
@@ -83,6 +94,8 @@ def asked(request: web.Request) -> Request:
         names=tuple(_name(text) for text in dict.fromkeys(query.getall("t", [])) if text),
         arguments=params.json_query(request, "buildargs", dict[str, str | None]) or {},
         labels=params.json_query(request, "labels", dict[str, str]) or {},
+        kept_as=query.get("keptAs", ""),
+        kept_version=query.get("keptVersion", ""),
         target=query.get("target", ""),
         fresh=params.flag(request, "nocache"),
         pull=params.flag(request, "pull"),

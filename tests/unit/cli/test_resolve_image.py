@@ -104,7 +104,7 @@ def test_an_image_of_several_services_is_looked_up_once(
     pin_all(
         daemon, [spec(image, name) for image in ("gone:1", "web:1") for name in "ab"], "s", "always"
     )
-    assert daemon.asked == ["/distribution/gone:1/json", "/distribution/web:1/json"]
+    assert sorted(daemon.asked) == ["/distribution/gone:1/json", "/distribution/web:1/json"]
     assert capsys.readouterr().err.count("was not looked up") == 1
 
 
