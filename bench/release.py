@@ -1,9 +1,9 @@
-"""Times the deployment of one changed source line: `python -m bench.release [--times N]`.
+"""Times the deployment of one changed source line: `python -m bench.release [--large]`.
 
-Needs root, busybox-static, haproxy, sshd, dockerd on PATH, and tests/support/newest_docker.sh.
+Needs root, busybox-static, haproxy, sshd, dockerd 25 or later, and tests/support/newest_docker.sh.
 
     Shoal    `shoal stack deploy` through ssh:// to one of three managers; two replicas and a route
-    Compose  `docker compose up -d --build --wait` at the socket of one machine; one container
+    Compose  `docker compose up -d --build --wait` through ssh:// to one machine; one container
 
 Both build the same Dockerfile, have the same health check, and take turns. All times count from the
 start of the command. A client sends 50 requests a second, each on a new connection.
@@ -14,29 +14,34 @@ import contextlib
 import datetime as dt
 import json
 import os
+import random
+import re
+import shlex
+import shutil
 import statistics
 import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from bench.delay_relay import DelayRelay
 from bench.docker_swarm import DockerCluster
 from lab import images
 from lab.api import wait_until
 from lab.cluster import Cluster
 from lab.routes import Client
-from tests.support import ssh_lab
-from tests.support.docker_cli import NEWEST, Docker
+from tests.support.docker_cli import NEWEST, NEWEST_PLUGINS
+from tests.support.laptop_shell import LaptopShell
 
 HOST = "app.test"
 REQUEST_S = 0.02
 DOCKERFILE = """FROM web:1
 COPY requirements.txt /
-RUN cp /requirements.txt /installed
+RUN busybox dd if=/dev/urandom of=/installed bs=1000000 count={megabytes}
 COPY src /www/
 """
 HEALTHCHECK = {
@@ -45,6 +50,21 @@ HEALTHCHECK = {
     "start_period": "20s",
     "start_interval": "250ms",
 }
+# The program `shoal`, which notes when it sends each request, and when the answer begins
+TRACED = """
+import time
+from cli.daemon.connection import Connection
+from cli.start import main
+
+def request(self, method, url, *more, send=Connection.request):
+    began, answer = time.time(), send(self, method, url, *more)
+    with open("requests", "a") as log:
+        log.write(f"{began} {time.time()} {method} {url}\\n")
+    return answer
+
+Connection.request = request
+main()
+"""
 FIRST, ONLY, ENDED = "the new code answers", "only the new code answers", "the command has ended"
 
 
@@ -61,23 +81,30 @@ class Round(NamedTuple):
     moments: dict[str, float]
     failed: int
     requests: int
+    logins: int
+    sent: int  # bytes
 
 
 class Site:
-    """A project's directory, and the command that deploys it to `cluster`."""
+    """A project on a laptop, and the command that deploys it to the daemon at $HOST."""
 
-    def __init__(
-        self, cluster: Cluster, keys: dict[str, Any], start: Callable[[Path], subprocess.Popen[str]]
-    ) -> None:
-        self._start = start
+    def __init__(self, shell: LaptopShell, keys: dict[str, Any], command: str, large: bool) -> None:
+        cluster, self.shell, self._command = shell.cluster, shell, command
+        self.relay = DelayRelay(cluster, (cluster.machines[0].ip, 22))
+        shell.environment["HOST"] = f"ssh://root@127.0.0.1:{self.relay.port}"
         self._client = Client(cluster, cluster.machines[0].ip)
-        self._directory = cluster.directory / "project"
-        (self._directory / "src").mkdir(parents=True)
+        self._directory = shell.home / "project"
         service = {"build": ".", "healthcheck": HEALTHCHECK, **keys}
-        files = {f"src/module{number}.py": f"# {number}\n" * 500 for number in range(200)}
-        files |= {"Dockerfile": DOCKERFILE, "requirements.txt": "none\n"}
+        rng = random.Random(1)
+        files = {
+            f"src/package{n // 20}/module{n}.py": rng.randbytes(rng.randrange(2500)).hex("\n", 30)
+            for n in range(20_000 if large else 200)
+        }
+        files["Dockerfile"] = DOCKERFILE.format(megabytes=450 if large else 1)
+        files |= {"requirements.txt": "none\n", ".dockerignore": ".git\n.env\n**/*.pyc\n"}
         files["compose.yaml"] = json.dumps({"name": "app", "services": {"web": service}})
         for name, text in files.items():
+            (self._directory / name).parent.mkdir(parents=True, exist_ok=True)
             (self._directory / name).write_text(text)
         cluster.load(images.web_archive(cluster.directory, 1, healthcheck=False))
 
@@ -85,14 +112,18 @@ class Site:
         """Change the line to `code`, and deploy under requests."""
         (self._directory / "src/line").write_text(code)
         moments, said = dict[str, float](), ""
+        self.relay.connections = self.relay.sent = 0
+        self.shell.run("rm -f requests; sync -f .")  # the other tool's files are on the same disk
         with self._requests() as answers:
             began = time.time()
-            with self._start(self._directory / "compose.yaml") as command:
+            with self.shell.start(self._command) as command:
                 assert command.stdout is not None
                 for line in command.stdout:
                     said += line
                     if "built" in line.lower():
                         moments.setdefault("the image is built", time.time() - began)
+                    if " is live" in line:
+                        moments["the command says it is live"] = time.time() - began
             moments[ENDED] = time.time() - began
             if command.returncode:
                 sys.exit(f"the deployment failed:\n{said}")
@@ -100,7 +131,19 @@ class Site:
         last_other = max((one.sent for one in answers if one.text != code), default=began)
         moments[FIRST] = min(one.answered for one in answers if one.text == code) - began
         moments[ONLY] = min(one.answered for one in answers if one.sent > last_other) - began
-        return Round(began, moments, sum(one.text is None for one in answers), len(answers))
+        failed = sum(one.text is None for one in answers)
+        return Round(began, moments, failed, len(answers), self.relay.connections, self.relay.sent)
+
+    def login_round_trips(self) -> float:
+        """Return how many round trips ssh needs until a command's first output."""
+        times = []
+        for delay_s in (0.0, 0.4):
+            self.relay.round_trip_s, began = delay_s, time.time()
+            with self.shell.start("ssh $HOST echo") as command:
+                assert command.stdout is not None
+                command.stdout.readline()
+                times.append(time.time() - began)
+        return (times[1] - times[0]) / self.relay.round_trip_s
 
     @contextlib.contextmanager
     def _requests(self) -> Iterator[list[Request]]:
@@ -128,31 +171,30 @@ class Site:
             thread.join()
 
 
-def shoal_site(cluster: Cluster) -> tuple[Site, ssh_lab.Laptop]:
-    cluster.prepare(3)
-    laptop, first = ssh_lab.Laptop(cluster), cluster.machines[0]
-    ssh_lab.rent(first, laptop)
-    (first.directory / "bin/shoal").symlink_to("installed")
-    cluster.up(3)
-
-    def start(file: Path) -> subprocess.Popen[str]:
-        host = f"ssh://root@{first.ip}"
-        return laptop.start("-H", host, "stack", "deploy", "--resolve-image=never", "-f", str(file))
-
+def shoal_site(cluster: Cluster, large: bool) -> Site:
     keys = {"deploy": {"replicas": 2, "labels": {"shoal.route": f"{HOST}:80"}}}
-    return Site(cluster, keys, start), laptop
+    program = shlex.join([sys.executable, "-uc", TRACED])
+    command = f"{program} -H $HOST stack deploy --resolve-image=never -f project/compose.yaml"
+    shell = LaptopShell(cluster)
+    shell.environment["PYTHONPATH"] = str(Path(__file__).parents[1])
+    return Site(shell, keys, command, large)
 
 
-def compose_site(cluster: DockerCluster) -> Site:
+def compose_site(cluster: DockerCluster, large: bool, buildx: Path | None) -> Site:
+    shell = LaptopShell(cluster, 1, joined=False)
+    machine, plugins = cluster.machines[0], shell.home / ".docker/cli-plugins"
+    machine.exec("mkdir", "-p", "/run/containerd", "/run/docker")
     cluster.boot(1)
-    docker = Docker(str(NEWEST), cluster.machines[0], cluster.directory / "home")
-    # Compose refuses conda-forge's buildx, which does not know its own version.
-    docker.env["DOCKER_BUILDKIT"] = "0"
-
-    def start(file: Path) -> subprocess.Popen[str]:
-        return docker.start("compose", "-f", str(file), "up", "-d", "--build", "--wait")
-
-    return Site(cluster, {"ports": ["80:80"]}, start)
+    remote = machine.directory / "bin/docker"
+    remote.write_text(f'#!/bin/sh\nDOCKER_HOST={machine.host} exec {NEWEST} "$@"\n')
+    remote.chmod(0o755)
+    plugins.mkdir(parents=True)
+    (plugins / "docker-compose").symlink_to(NEWEST_PLUGINS / "docker-compose")
+    if buildx:
+        (plugins / "docker-buildx").symlink_to(buildx.resolve())
+    shell.environment["DOCKER_BUILDKIT"] = "1" if buildx else "0"
+    command = f"DOCKER_HOST=$HOST {NEWEST} compose -f project/compose.yaml up -d --build --wait"
+    return Site(shell, {"ports": ["80:80"]}, command, large)
 
 
 def in_cluster(cluster: Cluster, began: float) -> dict[str, float]:
@@ -174,13 +216,39 @@ def in_cluster(cluster: Cluster, began: float) -> dict[str, float]:
     return found
 
 
-def logins(laptop: ssh_lab.Laptop) -> int:
-    return len((laptop.home / "ssh.log").read_text().splitlines())
+def round_trips(site: Site) -> list[str]:
+    """Return the requests that waited for each other until the last deployment began."""
+    found, answered = [], 0.0
+    for line in (site.shell.home / "requests").read_text().splitlines():
+        began, ended, method, url = line.split()
+        if float(began) >= answered:
+            found.append(f"{method} {url.partition('?')[0]}")
+            answered = float(ended)
+        if method == "POST" and url.endswith("/deployments"):
+            break
+    return found
+
+
+def check_tools(buildx: Path | None) -> None:
+    """Exit with a message if something is missing."""
+    if os.geteuid():
+        sys.exit("run this benchmark as root")
+    for program in ("busybox", "haproxy", "sshd", "dockerd", *filter(None, [buildx])):
+        if not shutil.which(program):
+            sys.exit(f"{program} is missing: install it; CONTRIBUTING.md says how")
+    if not NEWEST.exists():
+        sys.exit("docker and Compose are missing: run tests/support/newest_docker.sh")
+    version = subprocess.check_output(["dockerd", "--version"], text=True).strip()
+    if int(re.findall(r"\d+", version)[0]) < 25:
+        sys.exit(f"{version} is too old: put dockerd 25 or later on PATH, as for `make compare`")
 
 
 def report(shoal: list[Round], compose: list[Round]) -> None:
     own, peer = (
-        {name: statistics.median(one.moments[name] for one in rounds) for name in rounds[0].moments}
+        {
+            name: statistics.median(one.moments[name] for one in rounds if name in one.moments)
+            for name in rounds[0].moments
+        }
         for rounds in (shoal, compose)
     )
     print(f"{f'median of {len(shoal)}, seconds until':<30}{'Shoal':>8}{'Compose':>9}{'ratio':>7}")
@@ -189,33 +257,45 @@ def report(shoal: list[Round], compose: list[Round]) -> None:
         print(f"{name:<30}{own[name]:8.2f}{beside}")
     for name, rounds in (("Shoal", shoal), ("Compose", compose)):
         failed, requests = sum(one.failed for one in rounds), sum(one.requests for one in rounds)
-        print(f"{name}: {failed} of {requests} requests failed")
+        each = f"{rounds[-1].logins} ssh logins, {rounds[-1].sent / 1000:,.0f} kB sent"
+        print(f"{name}: {failed} of {requests} requests failed; the last deployment: {each}")
 
 
 def main() -> None:
     """Run both in turns, and print the medians. The exit code is 1 if Shoal failed a request."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--times", type=int, default=5)
-    times = parser.parse_args().times
+    parser.add_argument("--large", action="store_true", help="500 MB and 20,000 files")
+    parser.add_argument("--round-trip", type=int, nargs="+", default=[0, 50], metavar="MS")
+    # Compose refuses conda-forge's buildx, which does not know its own version.
+    parser.add_argument("--buildx", type=Path, help="this plugin lets Compose use BuildKit")
+    options, has_failed = parser.parse_args(), False
+    check_tools(options.buildx)
     with contextlib.ExitStack() as labs:
         cluster, peer = Cluster("bench-release"), DockerCluster("bench-release-docker")
         for lab in (cluster, peer):
             lab.down()
             labs.callback(lab.down)
-        (own_site, laptop), peer_site = shoal_site(cluster), compose_site(peer)
+        own_site = shoal_site(cluster, options.large)
+        peer_site = compose_site(peer, options.large, options.buildx)
         for site in (own_site, peer_site):
             site.deploy("first")
-        before = logins(laptop)
-        shoal, compose = [], []
-        for number in range(times):
-            shoal.append(done := own_site.deploy(f"change {number}"))
-            done.moments.update(in_cluster(cluster, done.began))
-            compose.append(peer_site.deploy(f"change {number}"))
-        report(shoal, compose)
-        print(f"ssh logins for each deployment: {(logins(laptop) - before) / times:g}")
+        for delay in options.round_trip:
+            own_site.relay.round_trip_s = peer_site.relay.round_trip_s = delay / 1000
+            shoal, compose = [], []
+            for number in range(options.times):
+                shoal.append(done := own_site.deploy(f"change {delay} {number}"))
+                done.moments.update(in_cluster(cluster, done.began))
+                compose.append(peer_site.deploy(f"change {delay} {number}"))
+            print(f"\nround trip of {delay} ms")
+            report(shoal, compose)
+            has_failed |= any(one.failed for one in shoal)
+        trips = ["the multiplexer's greeting", *round_trips(own_site)]
+        print(f"\nShoal's round trips before new code runs: {len(trips)}", *trips, sep="\n  ")
+        print(f"round trips of one ssh login: {own_site.login_round_trips():.0f}")
         print(f"Docker {peer.machines[0].api.get('/version')['Version']}")
     print(f"load average {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores")
-    sys.exit(any(one.failed for one in shoal))
+    sys.exit(has_failed)
 
 
 if __name__ == "__main__":

@@ -10,16 +10,17 @@ from tests.support import ssh_lab
 
 
 class LaptopShell:
-    """Starts three machines with sshd. `environment` names the first as the host."""
+    """Starts the machines, each with sshd. `environment` names the first as the host."""
 
-    def __init__(self, cluster: Cluster, managers: int = 3) -> None:
-        cluster.prepare(3, managers)
+    def __init__(self, cluster: Cluster, machines: int = 3, *, joined: bool = True) -> None:
+        cluster.prepare(machines)
         self.cluster, self.laptop = cluster, ssh_lab.Laptop(cluster)
         self.home = self.laptop.home
         for machine in cluster.machines:
             ssh_lab.rent(machine, self.laptop)
             (machine.directory / "bin/shoal").symlink_to("installed")
-        cluster.up(3, managers)
+        if joined:
+            cluster.up(machines)
         self.environment = {
             "PATH": f"{self.home}/bin:{Path(sys.executable).parent}:{os.environ['PATH']}",
             "HOME": str(self.home),
