@@ -5,6 +5,7 @@ import struct
 
 import pytest
 
+from common import legacy_messages
 from lab import images
 from lab.api import ApiError, wait_until
 from lab.images import File
@@ -133,6 +134,7 @@ def update(machine, change):
 
     wait_until(settled, f"the task with {str(change)[:200]} runs or ends", 60)
     if error := ends[0].get("Err", ""):
+        assert legacy_messages.task_reason("", error) in (ends[0]["ReasonCode"], "other"), error
         status = lambda: machine.api.get("/services/app")["UpdateStatus"]["State"]  # noqa: E731
         wait_until(lambda: status() == "paused", "the update is paused", 60)
     return error

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from common import programs
+from common import legacy_messages, programs
 from common.errors import Invalid, describe
 from worker.engine.config import devices
 from worker.engine.config.etc_files import FILES
@@ -85,7 +85,7 @@ async def try_process(shim: ShimClient, configuration: dict[str, Any], unknown: 
         said = report.message if report else "the trial was killed"
         _log.warning("cannot try the start of a container: %s", said)
     elif report.message:
-        raise Invalid(report.message)
+        raise Invalid(report.message, reason=legacy_messages.task_reason("", report.message))
 
 
 async def _ask(shim: ShimClient, question: bytes) -> bytes:

@@ -18,6 +18,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from common import legacy_messages
 from common.errors import ShoalError, Unavailable
 from common.reasons import Reason
 from common.waiting import at_most
@@ -45,7 +46,9 @@ class ShimError(ShoalError):
     """
 
     def __init__(self, message: str, code: int = 0) -> None:
-        super().__init__(message, reason=Reason.BAD_COMMAND if code in (126, 127) else Reason.NONE)
+        # A shim may be of an earlier release, so it sends no reason codes.
+        reason = legacy_messages.task_reason("", message)
+        super().__init__(message, reason=Reason.BAD_COMMAND if code in (126, 127) else reason)
         self.code = code
 
 
