@@ -237,7 +237,7 @@ def main() -> None:
         sys.exit(130)
     except CliError as error:
         click.echo(f"Error: {error}", err=True)
-        sys.exit(1)
+        sys.exit(error.exit_code)
     except KeyboardInterrupt:
         sys.exit(130)
     except _Unwritable as error:

@@ -191,3 +191,7 @@ def describe(error: BaseException) -> str:
         return printable(system.strerror or system)
     unnamed = "no answer in time" if isinstance(error, TimeoutError) else type(error).__name__
     return printable(error) or unnamed
+
+
+class Unverified(Conflict):
+    """A change is made, but it is not known whether its services work."""

@@ -39,6 +39,10 @@ class Reason(enum.StrEnum):
     AWAITING_RESPONSE = enum.auto()  # it answers with errors, unlike the tasks that run
     BAD_RESPONSE = enum.auto()  # AWAITING_RESPONSE for too long
 
+    # A task is in state RUNNING.
+    HEALTHY = enum.auto()  # it has passed a health check
+    RESTARTING = enum.auto()  # its node has started it again, and it is not up yet
+
     # A task could not start.
     BAD_COMMAND = enum.auto()
     PORT_TAKEN = enum.auto()

@@ -131,6 +131,7 @@ class ManagerParts:
             asks=dispatcher.local_volumes,
             listener_of=dispatcher.listener_of,
             planner=self.api.planner,
+            routes=route_checks,
             clock=self._clock,
             ids=self._ids,
         )

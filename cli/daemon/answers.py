@@ -161,6 +161,20 @@ class DeployedService(TypedDict):
     IsReady: bool
 
 
+class ServiceReport(TypedDict):
+    Name: str
+    Verdict: str
+    Status: str
+
+
+class Report(TypedDict):
+    Verdict: str
+    Reason: str
+    FailedTask: NotRequired[str]
+    IsTroubled: NotRequired[bool]
+    Services: list[ServiceReport]
+
+
 class Deployment(TypedDict):
     Number: int
     CreatedAt: str
@@ -168,6 +182,7 @@ class Deployment(TypedDict):
     Author: NotRequired[str]
     Message: str
     State: str
+    Verdict: NotRequired[str]
     Error: str
     FailedTask: str
     RollbackTo: int

@@ -5,12 +5,23 @@ from typing import TypeVar
 
 from common import legacy_messages, reasons
 from common.reasons import Reason
+from common.verdict import EXIT_CODES, State
 
 T = TypeVar("T")
 
 
 class CliError(Exception):
     """An error for the user. Its text says what is wrong, and what to do unless that is obvious."""
+
+    exit_code = 1
+
+
+class NotReady(CliError):
+    """The leader's verdict on a change is not READY."""
+
+    def __init__(self, message: str, state: State) -> None:
+        super().__init__(f"unverified: {message}" if state is State.UNVERIFIED else message)
+        self.exit_code = EXIT_CODES[state]
 
 
 class ApiError(CliError):

@@ -7,6 +7,7 @@ import msgspec
 from common.model.base import Model, Object
 from common.model.image import RegistryAuth
 from common.model.stack import StackSpec
+from common.verdict import State
 
 RUNNING, SUCCEEDED, FAILED, OVERTAKEN = "running", "succeeded", "failed", "overtaken"
 
@@ -64,6 +65,13 @@ class Deployment(Object, frozen=True, kw_only=True):
     finished_at: dt.datetime | None = None
     error: str = ""
     failed_task: str = ""  # id of the task whose log may have the cause
+
+    @property
+    def verdict(self) -> State:
+        """An unverified deployment is SUCCEEDED with an `error`, which release 0.4.0 can read."""
+        if self.state == SUCCEEDED:
+            return State.UNVERIFIED if self.error else State.READY
+        return State.WAITING if self.state == RUNNING else State.FAILED
 
 
 class Request(Model, frozen=True, kw_only=True):

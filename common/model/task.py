@@ -321,6 +321,11 @@ class TaskStatus(Model, frozen=True, kw_only=True):
         return known or legacy_messages.task_reason(self.message, self.err)
 
     @property
+    def is_up(self) -> bool:
+        """Whether the task runs. One that its node restarts stays in state RUNNING meanwhile."""
+        return self.state is TaskState.RUNNING and self.reason_code != Reason.RESTARTING.value
+
+    @property
     def subject(self) -> str:
         """Return the name of the volume or network that keeps the task from a node, or ""."""
         return self.reason_subject if self.reason_code else legacy_messages.task_subject(self.err)

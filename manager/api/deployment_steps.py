@@ -12,15 +12,17 @@ from common.model.secret import Config, Secret
 from common.model.service import Service, ServiceSpec
 from common.model.stack import StackPart, StackSpec
 from common.model.task import Task
+from common.verdict import State
 from manager.api import stacks
 from manager.api.stacks import Outcome
-from manager.deployments import order, progress, scale
+from manager.deployments import order, scale
 from manager.deployments.contents import Contents, has_task_spec
 from manager.orchestrator import conflicts, dependencies, update
 from manager.orchestrator.cron_jobs import run_again
 from manager.specs import pull_credentials, revisions
 from manager.specs.stacks import Part, is_leaving, of_stack
 from manager.store.view import Tx, View
+from manager.verdicts import progress
 
 # In the order of their removal
 _KINDS: dict[str, type[Part]] = {
@@ -101,7 +103,7 @@ def is_in_order(view: View, service: Service, now: dt.datetime) -> bool:
     """Whether a deployment that changes nothing has nothing to do or to wait for in `service`."""
     if order.is_one_time(service.spec):
         return _has_started(view, service)
-    return service.spec.mode.is_job or progress.of_service(view, service, now).is_ready
+    return service.spec.mode.is_job or progress.of_service(view, service, now).state is State.READY
 
 
 def apply(

@@ -37,14 +37,14 @@ from common.model.service import Service
 from common.model.stack import StackPart, StackSpec
 from common.model.task import Task
 from common.releases import is_older
+from common.verdict import State
 from manager.access import shares
 from manager.access.judge import judge
 from manager.api import admission, deployment_steps, service_warnings, stack_inputs
 from manager.api.stacks import Outcome, Stacks, remove_part
 from manager.audit.changes import record_changes
-from manager.deployments import contents, history, order, progress, scale
+from manager.deployments import contents, history, leftovers, order, scale
 from manager.deployments.contents import Contents
-from manager.deployments.setbacks import Failure
 from manager.deployments.shown import ShownDeployment, shown
 from manager.routes import proxy_service
 from manager.specs import pull_credentials
@@ -52,6 +52,8 @@ from manager.specs.node_release import check_managers
 from manager.specs.stacks import of_stack
 from manager.store.change import PROVISIONAL
 from manager.store.store import Store, Tx, View
+from manager.verdicts import progress
+from manager.verdicts.setbacks import Failure
 
 NOTES_MAX = 200
 ID_MAX = 64  # characters in the id of a request, or the digest of a note
@@ -310,7 +312,7 @@ class Deployments:
 
     def _check_way_back(self, wanted: Tx, earlier: Sequence[Deployment]) -> None:
         """Raise the error that a rollback by the sender would have after this deployment."""
-        for target in [one for one in earlier if one.state == SUCCEEDED][:1]:
+        for target in history.good(earlier)[:1]:
             back = _copy(wanted)
             try:
                 self._restore(back, target)
@@ -331,6 +333,8 @@ class Deployments:
 
     def finish(self, tx: Tx, deployment: Deployment, state: str, failure: Failure) -> None:
         ended = _end(tx, deployment, state, failure, self._clock.now())
+        if state == FAILED:
+            leftovers.cancel_waiting(tx, ended)
         if state != FAILED or not deployment.rollback_on_failure:
             return
 
@@ -413,7 +417,7 @@ def _as_wanted(
             part.kind == "service" or part.id in leaving for part in changed
         )
         return latest if is_same and not any(contents.changes_since(view, latest)) else None
-    if changed or latest.state != SUCCEEDED or any(contents.changes_since(view, latest)):
+    if changed or latest.verdict is not State.READY or any(contents.changes_since(view, latest)):
         return None
     services = of_stack(view, latest.stack, Service)
     is_running = all(deployment_steps.is_in_order(view, service, now) for service in services)

@@ -440,9 +440,7 @@ def status_of(service: Service, tasks: Iterable[Task], down: AbstractSet[str]) -
     mode = service.spec.mode
     run = service.job_status.job_iteration if service.job_status is not None else None
     wanted = [task for task in tasks if task.desired_state.to_run and task.job_iteration == run]
-    running = sum(
-        task.status.state is TaskState.RUNNING and task.node_id not in down for task in wanted
-    )
+    running = sum(task.status.is_up and task.node_id not in down for task in wanted)
     completed = sum(
         task.status.state is task.desired_state is TaskState.COMPLETE for task in wanted
     )

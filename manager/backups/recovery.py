@@ -37,6 +37,7 @@ from manager.local_volumes.move_plan import source_of
 from manager.local_volumes.node_disks import NodeDisks
 from manager.specs.local_volumes import HOME
 from manager.store.store import Store, Tx, View
+from manager.verdicts.judge import Routes
 from manager.volume_rules import changes, nodes, records, sharing
 from manager.volume_rules.nodes import name_of
 
@@ -81,6 +82,7 @@ class ClusterRecovery:
         answers: Callable[[Node], Awaitable[bool]],
         clock: Clock,
         say: Say,
+        routes: Routes | None = None,
     ) -> None:
         self._store = store
         self._asks = asks
@@ -89,6 +91,7 @@ class ClusterRecovery:
         self._answers = answers
         self._clock = clock
         self._say = say
+        self._routes = routes
 
     async def run(self, kit: Kit, new_ids: Sequence[str], wanted: Versions) -> None:
         """Raises ShoalError unless all is back. `new_ids` are the nodes of the new machines."""
@@ -98,7 +101,7 @@ class ClusterRecovery:
             await self._replace_nodes(await self._lost(new_ids), new_ids)
             await self._restore_volumes(new_ids[0], wanted)
             await self._resume()
-        await recovery_report.conclude(self._store, self._clock, self._say)
+        await recovery_report.conclude(self._store, self._clock, self._routes, self._say)
 
     async def _lost(self, new_ids: Sequence[str]) -> list[str]:
         """Return the nodes that do not run, as soon as all others are ready."""

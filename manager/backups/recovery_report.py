@@ -1,78 +1,68 @@
 """Waits for a restored cluster's services to start, and prints a summary."""
 
-import asyncio
+import contextlib
 import datetime as dt
 from collections.abc import Awaitable, Callable, Iterator
 
 from common.clock import Clock
-from common.errors import Conflict
+from common.errors import Conflict, Unverified
 from common.model.access import Access
 from common.model.backups import Recovery, version_of
 from common.model.cluster import Cluster
-from common.model.deployment import RUNNING, Deployment, Step
+from common.model.deployment import RUNNING, Deployment
 from common.model.node import Node, Role
 from common.model.service import Service
-from common.model.task import Task, TaskState
 from common.model.volume import is_path
+from common.verdict import State
 from manager.backups.recovery_volumes import listed, missing
 from manager.backups.repository import needed_plan
-from manager.deployments import progress
-from manager.deployments.progress import Progress
-from manager.deployments.setbacks import Setbacks
-from manager.orchestrator import update
 from manager.routes.listing import all_routes
 from manager.store.store import Store, View
+from manager.verdicts import progress
+from manager.verdicts.judge import Found, Judge, Routes
+from manager.verdicts.setbacks import Setbacks
 from manager.volume_rules import nodes
 
 START_LIMIT = dt.timedelta(minutes=10)  # as long as `stack deploy` waits
-_LOOK_S = 0.5
 
 
-async def conclude(store: Store, clock: Clock, say: Callable[[str], Awaitable[None]]) -> None:
+async def conclude(
+    store: Store, clock: Clock, routes: Routes | None, say: Callable[[str], Awaitable[None]]
+) -> None:
     """Raises Conflict, after the closing lines, if a volume is missing or a service fails."""
     await say("waiting for the services")
     began = clock.now()
-    setbacks = Setbacks(began)
-    while True:
-        await asyncio.sleep(_LOOK_S)
-        view, now = store.view(), clock.now()
-        left = unready(view, now)
-        hopeful = [(Step(name=n, applied_at=began), p) for n, p in left.items() if not p.failure]
-        if not hopeful or setbacks.look(hopeful, now) or now - began > START_LIMIT:
-            break
+
+    def read(view: View, now: dt.datetime) -> Found:
+        """Leave out failed services, so that the summary waits for the others."""
+        return {name: one for name, one in of_cluster(view, now, began).items() if not one.failure}
+
+    looks = Judge(routes, Setbacks(began)).follow(store, clock, read)
+    async with contextlib.aclosing(looks):
+        async for result, _ in looks:
+            if result.state is not State.WAITING or clock.now() - began > START_LIMIT:
+                break
+    view = store.view()
+    left = {n: p for n, p in of_cluster(view, clock.now(), began).items() if not p.is_ready}
     if (recovery := needed_plan(view).recovery) is not None:
         for line in closing_lines(view, recovery):
             await say(line)
     errors = [*_lacks(view), *(f"{n}: {p.failure or p.text}" for n, p in sorted(left.items()))]
-    if errors:
-        lines = ("The cluster is restored, but not all of it runs:", *errors)
+    if not errors and result.state is State.UNVERIFIED:
+        raise Unverified(f"The cluster is restored, but {result.reason}")
+    if errors or result.state is not State.READY:
+        reasons = errors or [result.reason or "its routes do not answer yet"]
+        lines = ("The cluster is restored, but not all of it runs:", *reasons)
         raise Conflict("\n  ".join(lines) + "\nFor the remedies, run: shoal why")
 
 
-def unready(view: View, now: dt.datetime) -> dict[str, Progress]:
-    """Return the services that should run, and do not, by name. Jobs are left out."""
-    found = {}
-    for service in view.find(Service):
-        if service.pending_delete or service.spec.mode.is_job:
-            continue
-        look = _of_paused if update.is_paused(service) else progress.of_service
-        if not (one := look(view, service, now)).is_ready:
-            found[service.spec.name] = one
-    return found
-
-
-def _of_paused(view: View, service: Service, now: dt.datetime) -> Progress:
-    """After an update that was paused before the backup, the old spec may serve well."""
-    tasks = view.find(Task, service_id=service.id)
-    if not any(task.desired_state.to_run for task in tasks):
-        return progress.of_service(view, service, now)
-    is_ready = any(
-        task.status.state is task.desired_state is TaskState.RUNNING
-        and now - task.updated_at >= progress.STABLE
-        for task in tasks
-    )
-    text = "its update is paused, and no task runs"
-    return Progress(text, is_ready=is_ready, service=service, tasks=tasks)
+def of_cluster(view: View, now: dt.datetime, since: dt.datetime) -> Found:
+    """Return the progress of all services that should run. Jobs are left out."""
+    return {
+        service.spec.name: progress.of_service(view, service, now, since, is_restart=True)
+        for service in view.find(Service)
+        if not (service.pending_delete or service.spec.mode.is_job)
+    }
 
 
 def _lacks(view: View) -> Iterator[str]:

@@ -5,7 +5,7 @@ All that it needs is in the store, so a new leader goes on where the last one st
 
 import dataclasses
 import datetime as dt
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Protocol
 
 from common.errors import ShoalError
@@ -13,16 +13,15 @@ from common.model import extension_labels
 from common.model.deployment import FAILED, OVERTAKEN, RUNNING, SUCCEEDED, Deployment
 from common.model.service import Service
 from common.model.task import Task
-from common.verdict import State, Verdict
-from manager.deployments import progress
-from manager.deployments.progress import Progress
-from manager.deployments.setbacks import Failure, Setbacks
+from common.verdict import State
 from manager.store.store import Event, Tx, View
 from manager.store.watch import Kinds
+from manager.verdicts import progress
+from manager.verdicts.judge import Judge, Routes, pause_after
+from manager.verdicts.progress import Progress
+from manager.verdicts.setbacks import Failure, Setbacks
 
 TICK = dt.timedelta(seconds=0.25)  # tasks become stable, and routes answer, without an event
-# The pause after a pass, for each task that it has read. So large stacks are checked less often.
-PAUSE_PER_TASK = dt.timedelta(microseconds=300)
 STEPS_PER_PASS = 50
 
 
@@ -35,17 +34,10 @@ class Writes(Protocol):
     def finish(self, tx: Tx, deployment: Deployment, state: str, failure: Failure) -> None: ...
 
 
-class Routes(Protocol):
-    """See `route_checks.py`."""
-
-    def verdict(self, key: str, service_ids: Collection[str]) -> Verdict: ...
-    def forget(self, key: str) -> None: ...
-
-
 @dataclasses.dataclass(slots=True)
 class _Followed:
     id: str
-    setbacks: Setbacks | None = None
+    judge: Judge | None = None
     is_stirred: bool = True
     checked_at: dt.datetime | None = None
     pause: dt.timedelta = dt.timedelta()
@@ -111,39 +103,25 @@ class Deployer:
             return
         found = {step.name: progress.of_step(tx, step, now) for step in deployment.steps}
         followed.is_stirred, followed.checked_at = False, now
-        followed.pause = PAUSE_PER_TASK * sum(len(one.tasks) + 1 for one in found.values())
-        followed.setbacks = followed.setbacks or Setbacks(now)
-        if outcome := _ended(deployment, found, followed.setbacks, now):
-            self._writes.finish(tx, deployment, *outcome)
+        followed.pause = pause_after(found)
+        if overtaken := next(filter(None, (one.overtaken for one in found.values())), ""):
+            self._writes.finish(tx, deployment, OVERTAKEN, Failure(overtaken))
+            return
+        if followed.judge is None:
+            followed.judge = Judge(self._routes, Setbacks(now), followed.id)
+        state, reason, task = followed.judge.look(found, now)
+        if state is not State.WAITING:
+            outcome = FAILED if state is State.FAILED else SUCCEEDED
+            self._writes.finish(tx, deployment, outcome, Failure(reason, task))
         elif names := _due(deployment, found):
             try:
                 self._writes.go_on(tx, deployment, names)
             except ShoalError as error:
                 self._writes.finish(tx, deployment, FAILED, Failure(str(error)))
-        elif all(one.is_ready for one in found.values()):
-            ids = {one.service.id for one in found.values() if one.service is not None}
-            state, reason = self._routes.verdict(deployment.id, ids)
-            if state is not State.WAITING:
-                why = reason if state is State.FAILED else ""
-                self._writes.finish(tx, deployment, FAILED if why else SUCCEEDED, Failure(why))
 
     def _drop(self, stack: str) -> None:
         if (followed := self._followed.pop(stack, None)) is not None:
             self._routes.forget(followed.id)
-
-
-def _ended(
-    deployment: Deployment, found: dict[str, Progress], setbacks: Setbacks, now: dt.datetime
-) -> tuple[str, Failure] | None:
-    """Return the state and its cause, if the deployment cannot succeed any more."""
-    for one in found.values():
-        if one.overtaken:
-            return OVERTAKEN, Failure(one.overtaken)
-    for name, one in found.items():
-        if one.failure:
-            return FAILED, Failure(f"{name}: {one.failure}", one.task)
-    failure = setbacks.look([(step, found[step.name]) for step in deployment.steps], now)
-    return failure and (FAILED, failure)
 
 
 def _due(deployment: Deployment, found: dict[str, Progress]) -> list[str]:

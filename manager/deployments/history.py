@@ -7,6 +7,7 @@ from common.model.cluster import Cluster
 from common.model.deployment import SUCCEEDED, Deployment
 from common.model.stack_inputs import changed_names
 from common.releases import is_older
+from common.verdict import State
 from manager.deployments import contents
 from manager.store.view import View
 
@@ -27,7 +28,7 @@ def of(view: View, stack: str) -> list[Deployment]:
 
 def expired(history: Sequence[Deployment]) -> list[Deployment]:
     """Return the deployments to delete. No number of failures pushes out the last good one."""
-    needed = (history[0], last_good(history), next(filter(_is_good, history), None))
+    needed = (history[0], last_good(history), next(iter(good(history)), None))
     found, size = [], 0
     for count, one in enumerate(history):
         size += len(one.packed)
@@ -45,12 +46,12 @@ def last_good(history: Sequence[Deployment]) -> Deployment | None:
         return None
     by_number = {one.number: one for one in history}
     latest = history[0]
-    if not _is_good(latest):
-        return by_number.get(latest.rollback_to) or next(filter(_is_good, history), None)
+    if latest.state != SUCCEEDED:
+        return by_number.get(latest.rollback_to) or next(iter(good(history)), None)
     origin = latest.number
     while origin in by_number and by_number[origin].rollback_to:
         origin = by_number[origin].rollback_to
-    earlier = (one for one in history if one.number < origin and _is_good(one))
+    earlier = (one for one in good(history) if one.number < origin)
     return next((one for one in earlier if not _has_same_specs(one, latest)), None)
 
 
@@ -71,8 +72,11 @@ def target(history: Sequence[Deployment], stack: str, number: int) -> Deployment
     raise Invalid(f"stack {stack} has no {what}; kept: {kept}; see: shoal stack history {stack}")
 
 
-def _is_good(deployment: Deployment) -> bool:
-    return deployment.state == SUCCEEDED
+def good(history: Sequence[Deployment]) -> list[Deployment]:
+    """Return those that succeeded. Unverified ones count only if no recent one was verified."""
+    if any(one.verdict is State.READY for one in history[:KEPT]):
+        return [one for one in history if one.verdict is State.READY]
+    return [one for one in history if one.state == SUCCEEDED]
 
 
 def _has_same_specs(one: Deployment, other: Deployment) -> bool:

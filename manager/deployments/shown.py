@@ -5,8 +5,10 @@ import datetime as dt
 from common.model.base import Model
 from common.model.deployment import RUNNING, Deployment, Step
 from common.model.stack import StackPart
-from manager.deployments import contents, progress
+from common.verdict import State
+from manager.deployments import contents
 from manager.store.view import View
+from manager.verdicts import progress
 
 # These classes have no defaults, because the API leaves out fields that equal their default.
 
@@ -24,6 +26,7 @@ class ShownService(Model, frozen=True, kw_only=True):
 class ShownDeployment(Model, frozen=True, kw_only=True):
     number: int
     state: str
+    verdict: State
     created_at: dt.datetime
     finished_at: dt.datetime | None
     by: str
@@ -58,6 +61,7 @@ def shown(view: View, deployment: Deployment, now: dt.datetime) -> ShownDeployme
     return ShownDeployment(
         number=deployment.number,
         state=deployment.state,
+        verdict=deployment.verdict,
         created_at=deployment.created_at,
         finished_at=deployment.finished_at,
         by=deployment.by,

@@ -8,10 +8,11 @@ from collections.abc import Iterator
 
 from common.model.deployment import FAILED, RUNNING, SUCCEEDED, Deployment
 from common.model.remedy import OR, command, joined
-from manager.deployments import history, progress
+from manager.deployments import history
 from manager.diagnosis.advice import listed
 from manager.diagnosis.problems import Problem
 from manager.store.view import View
+from manager.verdicts import progress
 
 SLOW = dt.timedelta(minutes=10)  # as long as `stack deploy` waits
 

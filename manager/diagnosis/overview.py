@@ -19,6 +19,7 @@ from common.model.node import Availability, Node, NodeState
 from common.model.service import Service
 from common.model.task import SECOND, Task
 from common.model.volume import VolumeHome, VolumeRecord
+from common.verdict import State
 from manager.api.manager_status import ManagerInfo
 from manager.api.services import ServiceStatus, status_of
 from manager.diagnosis.problems import (
@@ -38,6 +39,7 @@ from manager.specs.sight import stack_of_service
 from manager.store.store import Event
 from manager.store.view import View
 from manager.store.watch import Kinds
+from manager.verdicts import progress
 from manager.volume_rules import users
 
 KINDS: Kinds = frozenset({Certificate, Node, Service, Task, VolumeHome, VolumeRecord})
@@ -54,6 +56,7 @@ class ServiceRow(Model, frozen=True, kw_only=True):
     mode: str
     running: int
     wanted: int
+    verdict: State  # on its tasks as they are now
     update: str = msgspec.field(default_factory=str)  # state of the service's last update
     ports: tuple[str, ...] = msgspec.field(default_factory=lambda: ())
     routed: bool  # whether it has a route, so that the problems of the proxy affect it
@@ -114,6 +117,7 @@ class Overview:
         self._is_new = True
         self._trying_routes = False
         self._down: set[str] = set()  # ids of the nodes that were down at the last update
+        self._ready: set[str] = set()
 
     def observe(self, events: Iterable[Event]) -> None:
         """Mark the rows that have to be calculated again because of `events`."""
@@ -152,9 +156,11 @@ class Overview:
         changed, self._changed = self._changed, {Service: set(), Node: set()}
         nodes = view.find(Node)
         down = {node.id for node in nodes if node.status.state is NodeState.DOWN}
-        for node_id in down ^ self._down:  # if a node is down, its tasks do not count as running
+        ready = {node.id for node in nodes if node.status.state is NodeState.READY}
+        # Whether a task counts as running depends on the state of its node.
+        for node_id in (down ^ self._down) | (ready ^ self._ready):
             changed[Service] |= {task.service_id for task in view.find(Task, node_id=node_id)}
-        self._down = down
+        self._down, self._ready = down, ready
         survey = Survey(view)
         leader = next((one.node_id for one in managers if one.leader), "")
         services: list[ServiceRow] = []
@@ -211,7 +217,7 @@ class Overview:
         tasks.sort(key=attrgetter("created_at", "id"))  # as `find` does
         status = status_of(service, tasks, self._down)
         self._problems[id] = tuple(service_problems(survey, service, tasks, status, history))
-        return [_service_row(service, status)]
+        return [_service_row(service, status, progress.of_service(view, service, None).state)]
 
     def _update_node(self, view: View, id: str, tasks: list[Task], leader_id: str) -> list[NodeRow]:
         """Find the problems of a node, and return its row, or [] if the node was removed."""
@@ -245,7 +251,7 @@ def _tasks_of(
     return of_services, of_nodes
 
 
-def _service_row(service: Service, status: ServiceStatus) -> ServiceRow:
+def _service_row(service: Service, status: ServiceStatus, verdict: State) -> ServiceRow:
     spec = service.spec
     container = spec.task_template.container_spec
     return ServiceRow(
@@ -257,6 +263,7 @@ def _service_row(service: Service, status: ServiceStatus) -> ServiceRow:
         routed=bool(spec.labels.get(ROUTE)),
         running=status.running_tasks,
         wanted=status.desired_tasks,
+        verdict=verdict,
         update=service.update_status.state if service.update_status is not None else "",
         ports=tuple(
             f"{port.published_port}:{port.target_port}/{port.protocol}"

@@ -39,6 +39,7 @@ from manager.specs import unnamed_volumes
 from manager.specs.local_volumes import has_local_data
 from manager.specs.servers import is_server
 from manager.store.view import View
+from manager.verdicts import progress
 from manager.volume_rules import hazards, homes
 from manager.volume_rules.nodes import successor, to_type
 
@@ -348,7 +349,10 @@ def _of_service(
         for found in job_advice.findings(survey, service, tasks, explained):
             yield _advised(service, *found)
     elif running + explained < wanted:
-        yield _too_few(survey, service, tasks, status, history)
+        problem = _too_few(survey, service, tasks, status, history)
+        # The judge excuses replicas whose node is away, and commands that are meant to end.
+        is_ready = progress.of_service(view, service, None).is_ready
+        yield msgspec.structs.replace(problem, severity="warning") if is_ready else problem
     elif not wanted and service.spec.mode.global_ is not None:
         if not (advice := nowhere(survey, service)).passes:
             severity = "error" if is_server(service) else "warning"

@@ -38,16 +38,25 @@ def newer(old: TaskStatus, new: TaskStatus) -> bool:
     return new != old
 
 
+def _mark_restart(old: TaskStatus, new: TaskStatus) -> TaskStatus:
+    """Return `new`. If the node has restarted a running task, say so without an earlier state."""
+    is_restart = (old.state, new.state) == (TaskState.RUNNING, TaskState.STARTING)
+    if not is_restart or new.timestamp <= old.timestamp:
+        return new
+    return msgspec.structs.replace(new, state=old.state, reason_code=Reason.RESTARTING.value)
+
+
 def write(tx: Tx, statuses: Mapping[str, TaskStatus], node_of: Mapping[str, str]) -> list[str]:
     """Store the reported statuses that are still valid.
 
     A status is ignored if its task was deleted, is on another node, has ended, or is already in a
     later state. Return the tasks that did not fit into this transaction.
     """
-    for count, (id, status) in enumerate(statuses.items()):
+    for count, (id, reported) in enumerate(statuses.items()):
         if tx.is_full:
             return list(statuses)[count:]
         task = tx.get(Task, id)
+        status = _mark_restart(task.status, reported) if task is not None else reported
         if task is not None and task.node_id == node_of[id] and newer(task.status, status):
             old = task.status
             has_error = old.err and old.reason is not Reason.VOLUME_IN_USE

@@ -22,6 +22,7 @@ from common.model.service import Service
 from common.model.task import Task
 from common.model.volume_outcome import VolumeOutcome
 from common.reasons import Reason
+from common.verdict import State
 from manager.local_volumes import changes, move_plan, outcomes, own_jobs, stored_changes
 from manager.local_volumes.change_log import ChangeLog, replay
 from manager.local_volumes.changes import COPYING, PLACING, SETTING_ASIDE, Change
@@ -30,10 +31,11 @@ from manager.local_volumes.completion import Completion, Stranded, completion_of
 from manager.local_volumes.move_checks import directory_notes, job_notes
 from manager.local_volumes.node_disks import NodeDisks
 from manager.local_volumes.prepared import Prepared, Progress
-from manager.local_volumes.startup import until_running
+from manager.local_volumes.startup import Startup
 from manager.orchestrator.dependencies import dependents
 from manager.specs.servers import is_server
 from manager.store.store import Store, Tx, View
+from manager.verdicts.judge import Routes
 from manager.volume_rules.nodes import name_of
 
 log = logging.getLogger(__name__)
@@ -62,7 +64,10 @@ class _Run:
 class ChangeRunner:
     """Runs changes of volumes while this manager leads, also those that earlier leaders began."""
 
-    def __init__(self, store: Store, disks: NodeDisks, clock: Clock) -> None:
+    def __init__(
+        self, store: Store, disks: NodeDisks, clock: Clock, routes: Routes | None = None
+    ) -> None:
+        self._startup = Startup(store, clock, routes)
         self._store = store
         self._disks = disks
         self._clock = clock
@@ -103,12 +108,13 @@ class ChangeRunner:
         """
         if run := self._find(name):
             return self._reports(run)
-        return replay(self._outcome(name))
+        outcome = self._outcome(name)
+        return self._startup.until_running(replay(outcome), outcome.title, outcome.services)
 
     def _reports(self, run: _Run) -> AsyncGenerator[Progress, None]:
-        if isinstance(run.prepared.change, changes.Move):
-            return until_running(run.log.follow(), run.prepared, self._store, self._clock)
-        return run.log.follow()
+        prepared = run.prepared
+        names = [user.spec.name for user in prepared.users]
+        return self._startup.until_running(run.log.follow(), prepared.title, names, prepared.change)
 
     async def cancel(self, name: str, id: str = "") -> str:
         """Give up the change of a volume or service, or acknowledge that it has failed.
@@ -159,11 +165,12 @@ class ChangeRunner:
 
     async def run(self) -> None:
         """Run until cancelled. Errors of the store end this method."""
+        self._startup.is_deposed = False
         try:
             async with asyncio.TaskGroup() as self._group:
                 await self._store.observe(Service, self._adopt)
         finally:
-            self._group = None
+            self._group, self._startup.is_deposed = None, True
 
     def _adopt(self, service: Service) -> None:
         """Take over the stored change of `service`, if this leader does not work on it."""
@@ -200,7 +207,7 @@ class ChangeRunner:
             f"shoal volume wait {prepared.change.names[0]}"
         )
         task = self._group.create_task(self._drive(run), name="change of volumes")
-        task.add_done_callback(lambda _: run.log.add(Progress(error=lost)))
+        task.add_done_callback(lambda _: run.log.add(Progress(error=lost, verdict=State.WAITING)))
         return run
 
     async def _drive(self, run: _Run) -> None:

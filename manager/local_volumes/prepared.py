@@ -7,6 +7,7 @@ import msgspec
 from common.model.base import Model
 from common.model.node import Node
 from common.model.service import Service
+from common.verdict import State
 from manager.local_volumes.changes import Change
 from manager.specs.local_volumes import slot_with
 from manager.volume_rules.nodes import name_of
@@ -24,6 +25,7 @@ class Progress(Model, frozen=True, kw_only=True):
     copied: int = 0  # number of copied bytes
     total: int = 0  # number of bytes to copy
     error: str = ""
+    verdict: State = State.FAILED  # what `error` means; WAITING: ask the next leader
     is_done: bool = False
 
 

@@ -1,73 +1,84 @@
-"""Follows the services of a finished move until they run on their new node."""
+"""Follows the services of a finished move or restore until the judge has a verdict on them."""
 
-import asyncio
 import contextlib
 import datetime as dt
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Sequence
 
 from common.clock import Clock
-from common.model.deployment import Step
 from common.model.service import Service
 from common.model.task import Task, TaskState
-from manager.deployments import progress
-from manager.deployments.setbacks import Setbacks
+from common.verdict import State
 from manager.local_volumes import stored_changes
-from manager.local_volumes.prepared import Prepared, Progress
+from manager.local_volumes.changes import Change
+from manager.local_volumes.prepared import Progress
 from manager.orchestrator import dependencies, handover
 from manager.store.store import Store, View
-
-POLL_S = 0.2
-
-
-async def until_running(
-    reports: AsyncGenerator[Progress, None], prepared: Prepared, store: Store, clock: Clock
-) -> AsyncGenerator[Progress, None]:
-    """Yield `reports`, but hold back the news of success until the services run."""
-    since = clock.now()
-    async with contextlib.aclosing(reports):
-        async for report in reports:
-            if report.is_done:
-                break
-            yield report
-        else:
-            return
-    setbacks = Setbacks(clock.now())
-    while True:
-        view = store.view()
-        services = filter(None, (view.get(Service, user.id) for user in prepared.users))
-        states = [
-            (Step(name=one.spec.name, applied_at=since), _state(view, one, prepared, since))
-            for one in services
-            if not (one.spec.mode.is_job or one.pending_delete)
-        ]
-        errors = [f"{step.name}: {state.failure}" for step, state in states if state.failure]
-        if failure := setbacks.look(states, clock.now()):
-            errors.append(failure.text)
-        if errors:
-            yield Progress(error=f"the {prepared.title} is done, but {errors[0]}; see: shoal why")
-            return
-        if all(state.is_ready for _, state in states):
-            break
-        await asyncio.sleep(POLL_S)
-    for step, state in states:
-        if state.text:
-            yield Progress(step=f"service {step.name} {state.text}; see: shoal why")
-    yield Progress(is_done=True)
+from manager.verdicts import progress
+from manager.verdicts.judge import Found, Judge, Routes
+from manager.verdicts.setbacks import Setbacks
 
 
-def _state(
-    view: View, service: Service, prepared: Prepared, since: dt.datetime
+class Startup:
+    def __init__(self, store: Store, clock: Clock, routes: Routes | None) -> None:
+        self._store = store
+        self._clock = clock
+        self._routes = routes
+        self.is_deposed = False  # True: only the next leader has a verdict
+
+    async def until_running(
+        self,
+        reports: AsyncGenerator[Progress, None],
+        title: str,
+        names: Sequence[str],
+        change: Change | None = None,
+    ) -> AsyncGenerator[Progress, None]:
+        """Yield `reports`, but hold back the news of success until the services `names` run."""
+        since = self._clock.now()
+        async with contextlib.aclosing(reports):
+            async for report in reports:
+                if report.is_done:
+                    break
+                yield report
+            else:
+                return
+
+        def read(view: View, now: dt.datetime) -> Found:
+            return {
+                name: _progress(view, one, change, now, since)
+                for name in names
+                for one in view.find(Service, name=name)
+                if not (one.spec.mode.is_job or one.pending_delete)
+            }
+
+        judge = Judge(self._routes, Setbacks(self._clock.now()))
+        async with contextlib.aclosing(judge.follow(self._store, self._clock, read)) as looks:
+            async for result, _ in looks:
+                if result.state is State.READY:
+                    yield Progress(is_done=True)
+                elif result.state is not State.WAITING or self.is_deposed:
+                    reason = result.reason or "the leader has changed"
+                    error = f"the {title} is done, but {reason}; see: shoal why"
+                    yield Progress(error=error, verdict=result.state)
+                    return
+
+
+def _progress(
+    view: View, service: Service, change: Change | None, now: dt.datetime, since: dt.datetime
 ) -> progress.Progress:
-    tasks = stored_changes.concerned(view, service, prepared.change)
-    for task in progress.given_up(tasks):
-        if task.updated_at >= since and progress.is_failure(service, task):
-            return progress.Progress("", failure=progress.ending(task))
+    """Return the progress of `service`. What the change has no part in does not make it fail."""
+    found = progress.of_service(view, service, now, since, is_restart=True)
+    if found.failure and change and found.task and found.task.updated_at < since:
+        return progress.Progress(found.text, doubt=found.failure)
+    tasks = stored_changes.concerned(view, service, change) if change else found.tasks
     left = list(filter(_is_starting, tasks))
     waits = dependencies.waits(view, service).tasks
     if left and waits and not any(handover.can_start(view, service, task) for task in left):
         # Such as a database whose volume the user moves next.
-        return progress.Progress(waits, is_ready=True)
-    return progress.Progress("", is_ready=not left, service=service, tasks=tasks)
+        return progress.Progress(found.text, doubt=waits)
+    lacks_node = any(_is_starting(t) and not t.node_id and t.status.err for t in found.tasks)
+    if lacks_node and not left and found.state is State.WAITING:  # another replica does
+        return progress.Progress(found.text, doubt=found.text)
+    return found
 
 
 def _is_starting(task: Task) -> bool:

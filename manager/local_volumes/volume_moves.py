@@ -34,6 +34,7 @@ from manager.specs import pull_credentials
 from manager.specs.node_release import EARLY_PULLS, LOCAL_VOLUMES, check_managers, check_release
 from manager.store import new_fields
 from manager.store.store import Store, View
+from manager.verdicts.judge import Routes
 from manager.volume_rules import hazards, records
 from manager.volume_rules.earlier_homes import MOVED
 from manager.volume_rules.nodes import name_of
@@ -58,6 +59,7 @@ class VolumeMoves:
         planner: Planner,
         clock: Clock,
         ids: Ids,
+        routes: Routes | None = None,
     ) -> None:
         """`listener_of` returns the address (HOST:PORT) at which other nodes can reach a node."""
         self._store = store
@@ -66,7 +68,7 @@ class VolumeMoves:
         self._clock = clock
         self._ids = ids
         self.disks = NodeDisks(asks)
-        self.runner = ChangeRunner(store, self.disks, clock)
+        self.runner = ChangeRunner(store, self.disks, clock, routes)
 
     async def run(self) -> None:
         """Run all changes of volumes, until cancelled. Errors of the store end this method."""

@@ -12,8 +12,7 @@ pytestmark = [pytest.mark.root, pytest.mark.timeout(600)]
 # Shorter limits for the commands that wait. The node sends a sign of life through ssh every 10 s.
 QUICK = """
 from cli.daemon import multiplex, tls
-from cli.output.progress import deployment
-multiplex.SILENCE_S, tls.QUIET_S, tls.PING_S, deployment.SILENCE_S = 16, 3, 5, 1
+multiplex.SILENCE_S, tls.QUIET_S, tls.PING_S = 16, 3, 5
 """
 COMPOSE = """
 services:
@@ -89,6 +88,6 @@ def test_waits_end_with_their_manager_and_the_next_one_is_used(cluster: Cluster)
         said = process.communicate()[0]
         assert process.returncode == 1, said
         assert first.ip in said
-        assert {"stack": "shoal stack history", "service": "result is not known"}.get(
+        assert {"stack": "Error: deployment 1 of", "service": "could not start"}.get(
             command, "does not answer"
         ) in said

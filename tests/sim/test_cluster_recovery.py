@@ -27,7 +27,7 @@ from common.model.task import ContainerSpec, TaskState
 from common.protocol.backups import LIST, BackupResult
 from common.protocol.local_volumes import BACKUPS, VolumeReply
 from manager.backups.recovery import ClusterRecovery
-from manager.backups.recovery_report import unready
+from manager.backups.recovery_report import of_cluster
 from manager.backups.recovery_volumes import Versions, choose_state
 from manager.specs.task_dirty import constraints
 from tests.support import build
@@ -297,6 +297,6 @@ async def test_a_service_with_a_paused_update_is_awaited_until_it_runs(state: Ta
     web = replace(build.service(), update_status=UpdateStatus(state="paused"))
     objects = build.node("n1"), web, build.task(web, node="n1", state=state)
     await store.update(lambda tx: [tx.put(one) for one in objects])
-    left = unready(store.view(), START + dt.timedelta(minutes=1))
-    assert [one.failure for one in left.values()] == [""] * (state is not TaskState.RUNNING)
+    left = of_cluster(store.view(), START + dt.timedelta(minutes=1), START)
+    assert left["web"].state == ("ready" if state is TaskState.RUNNING else "waiting")
     await store.close()

@@ -51,11 +51,11 @@ from manager.allocator.allocator import Allocator
 from manager.api.runs import put_run
 from manager.deployments import history
 from manager.deployments.deployer import Deployer
-from manager.deployments.progress import absence_warnings
 from manager.diagnosis.deployment_problems import deployment_problems
 from manager.orchestrator.garbage_collector import GarbageCollector
 from manager.orchestrator.secret_versions import references
 from manager.scheduler.scheduler import Scheduler
+from manager.verdicts.progress import absence_warnings
 from tests.support import build
 from tests.support.fake_agents import FakeAgents, Leader, image_of, running, until
 from tests.support.memory_proposer import LoopClock, memory_store
@@ -661,7 +661,8 @@ async def test_the_absent_home_of_an_unchanged_service(cluster, how, condition):
         assert cause in (await cluster.deploy(release(2))).error
     else:
         assert images() == ["front:1"] * 3
-        assert (await cluster.deploy(release(2))).error == ""
+        ended = await cluster.deploy(release(2))
+        assert (ended.state, ended.verdict) == ("succeeded", "unverified")
         assert images() == ["front:2"] * 3
 
 
@@ -768,3 +769,23 @@ async def test_a_new_service_with_the_image_of_a_failed_migration_waits_for_its_
         assert not cluster.store.view().has(Service, name="s_worker")
     cluster.agents.fails.clear()
     assert (await cluster.deploy(with_worker)).state == "succeeded"
+
+
+@pytest.mark.parametrize("blocked", ["s_migrate", "s_web"])
+async def test_a_failed_deployment_leaves_nothing_that_starts_later(cluster, blocked):
+    def restrict(spec):
+        placement = Placement(constraints=("node.labels.disk==ssd",))
+        template = replace(spec.task_template, placement=placement)
+        return replace(spec, task_template=template) if spec.name == blocked else spec
+
+    await use_scheduler(cluster)
+    await cluster.deploy(stack(1))
+    second = replace(stack(2), services=tuple(map(restrict, stack(2).services)))
+    assert (await cluster.deploy(second)).state == "failed"
+    node = cluster.store.view().get(Node, "n1")
+    await cluster.put(replace(node, spec=replace(node.spec, labels={"disk": "ssd"})))
+    await asyncio.sleep(60)
+    assert cluster.serving() == ["web:1"] * 2
+    assert ("2" in cluster.migrated) == (blocked == "s_web")
+    assert (await cluster.deploy(second)).state == "succeeded"
+    assert cluster.serving() == ["web:2"] * 2

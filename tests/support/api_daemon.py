@@ -24,6 +24,7 @@ from lab import images as lab_images
 from manager.api.api import Api
 from manager.backups.plans import Plans
 from manager.backups.runner import Backups
+from manager.deployments.route_checks import RouteChecks
 from manager.dispatcher.requests.exec_relay import ExecRelay
 from manager.dispatcher.requests.exec_runs import Runs
 from manager.dispatcher.requests.table import Requests
@@ -99,6 +100,7 @@ def manager_on(store: Any, ids: Ids) -> Any:
             volume_moves=SimpleNamespace(
                 move=_refuse, runner=ChangeRunner(store, None, LoopClock())
             ),
+            routes=RouteChecks(store, "n1"),
             restores=SimpleNamespace(restore=_refuse),
             returns=SimpleNamespace(go_back=_at_once),
             notifier=SimpleNamespace(test=_at_once),

@@ -398,6 +398,13 @@ class TaskManager:
         reason: Reason = Reason.NONE,
     ) -> None:
         before = self.status
+        if (
+            state is TaskState.RUNNING
+            and seen is not None
+            and seen.live
+            and seen.health == "healthy"
+        ):
+            reason = reason or Reason.HEALTHY
         if state.has_ended or (seen is not None and seen.live):
             self._revive = False
         if seen is None:

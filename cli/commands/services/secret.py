@@ -22,7 +22,8 @@ from cli.output.command import (
     show_each,
     template_option,
 )
-from cli.output.progress.stack_progress import check, wait_deployed
+from cli.output.progress.service_progress import check
+from cli.output.progress.stack_progress import wait_deployed
 from cli.output.views.pretty import pretty_file
 
 _READ_MAX = 2 << 20  # bytes; managers check the exact limits of secrets and configs
@@ -117,12 +118,12 @@ def _wait(client: Client, ids: list[str], *, quiet: bool) -> None:
 
     Jobs are left out, because only their later tasks use the new version.
     """
-    services = {
-        item["ID"]: item["Spec"]["Name"]
+    services = [
+        item["ID"]
         for item in client.get("/services", filters={"id": ids})
         if not mode_name(item["Spec"]["Mode"]).endswith("-job")
-    }
-    check(wait_deployed(client, services, timeout_s=None, quiet=quiet))
+    ]
+    check(client, wait_deployed(client, services, timeout_s=0, quiet=quiet))
 
 
 def _list(kind: str) -> click.Command:

@@ -24,7 +24,6 @@ from cli.output.command import (
     quiet_wait_option,
 )
 from cli.output.progress.service_progress import wait_converged
-from cli.output.progress.setbacks import TasksFailed
 from cli.output.views.plan import dry_run_option, show_plan
 
 if TYPE_CHECKING:
@@ -184,12 +183,9 @@ def scale(
         if dry_run:
             continue
         click.echo(f"{ref} scaled to {count}")
-        changed.append((ref, found["ID"]))
-    for ref, service_id in changed:
-        try:
-            _wait(client, service_id, {"detach": detach, "quiet": quiet})
-        except TasksFailed as error:
-            raise TasksFailed(f"{ref}: {error}") from error
+        changed.append(found["ID"])
+    for service_id in changed:
+        _wait(client, service_id, {"detach": detach, "quiet": quiet})
 
 
 def _with_image(flags: dict[str, Any], *, required: bool) -> dict[str, Any]:

@@ -37,8 +37,9 @@ from cli.output.command import for_each, list_options, pass_client
 from cli.output.logs import log_options
 from cli.output.progress.certificates import after_deployment
 from cli.output.progress.deployment import history_of, last_number, show_parts, start
-from cli.output.progress.routes import WAIT_S, show_routes, wait_answering
-from cli.output.progress.stack_progress import check, wait_deployed
+from cli.output.progress.routes import answers, show_routes
+from cli.output.progress.service_progress import check
+from cli.output.progress.stack_progress import wait_deployed
 from cli.output.service_logs import LogQuery, Names, show_logs
 from cli.output.views.homes import show_homes
 from cli.output.views.plan import show_plan
@@ -293,13 +294,13 @@ def _deploy_at_once(client: Client, spec: dict[str, Any], how: Waiting, *, prune
     if not how.detach:
         try:
             timeout_s = how.timeout / fmt.SECOND_NS
-            found = wait_deployed(client, services, timeout_s=timeout_s or None, quiet=quiet)
-            answer["Services"] = {name: one.text for name, one in found.items()}
-            check(found)
+            found = wait_deployed(client, list(services), timeout_s=timeout_s, quiet=quiet)
+            answer["Services"] = {one["Name"]: one["Status"] for one in found["Services"]}
+            check(client, found)
             if not quiet and any(map(_has_mounts, spec["Services"])):
                 show_homes(client, services.values(), news=services.values())
             if any(map(_has_routes, spec["Services"])):
-                routes = wait_answering(client, spec["Name"], timeout_s or WAIT_S)
+                routes = answers(client, spec["Name"])
                 if not quiet:
                     show_routes(routes, after_deployment(client, spec["Name"], services.values()))
         except CliError as caught:

@@ -19,7 +19,9 @@ from cli.output.command import Output, pass_client
 from cli.output.progress import deployment as output
 from cli.output.progress.certificates import after_deployment, warn_of_troubles
 from cli.output.progress.deployment import show_parts
-from cli.output.progress.routes import WAIT_S, answers, check_routes, show_routes
+from cli.output.progress.routes import answers, show_routes
+from cli.output.progress.service_progress import check
+from cli.output.progress.stack_progress import wait_deployed
 from cli.output.safe_terminal import say
 from cli.output.views.homes import show_homes
 from cli.output.views.plan import show_plan
@@ -123,12 +125,12 @@ def follow(client: Client, stack: str, started: Started, how: Waiting) -> None:
             said = started.get("Warnings") or ()
             news = [text for text in deployment.get("Warnings") or () if text not in said]
             fmt.show_warnings({"Warnings": news})
-            if deployment["State"] != "succeeded":
+            if output.outcome(deployment) != "succeeded":
                 raise _failure(client, stack, deployment, how)
             if started["Deployment"]["State"] != "running":
                 # The cluster tried the routes when that deployment ended, maybe long ago.
-                check_routes(client, stack, how.timeout / fmt.SECOND_NS or WAIT_S)
-        elif deployment["State"] not in ("running", "succeeded"):  # the request was repeated
+                _check_routed(client, stack, how.timeout / fmt.SECOND_NS)
+        elif output.outcome(deployment) not in ("running", "succeeded"):  # the request was repeated
             raise output.failure(client, stack, deployment)
         if not how.is_quiet:
             _show_end(client, stack, deployment, parts, verbose=how.verbose)
@@ -142,6 +144,11 @@ def follow(client: Client, stack: str, started: Started, how: Waiting) -> None:
         click.echo(json.dumps(answer | {"Error": str(error or ""), "Deployment": deployment}))
     if error is not None:
         raise error
+
+
+def _check_routed(client: Client, stack: str, timeout_s: float) -> None:
+    if ids := sorted({route["ServiceID"] for route in client.get("/shoal/routes", stack=stack)}):
+        check(client, wait_deployed(client, ids, timeout_s=timeout_s, quiet=True, rollback=True))
 
 
 def _wait(client: Client, stack: str, deployment: Deployment, how: Waiting) -> Deployment:
@@ -161,7 +168,7 @@ def _failure(client: Client, stack: str, deployment: Deployment, how: Waiting) -
         if not how.is_quiet:
             click.echo(f"Deployment {deployment['Number']} has failed; rolling back")
         back = _wait(client, stack, back, how)
-        if back["State"] != "succeeded":
+        if output.outcome(back) != "succeeded":
             raise output.failure(client, stack, back)
     except CliError as second:
         return CliError(f"{error}\nIts rollback has not succeeded: {second}")
@@ -217,7 +224,7 @@ def history(client: Client, style: str, name: str, number: int | None) -> None:
             one["Number"],
             f"{fmt.ago(one['CreatedAt'])} ago",
             _by(one),
-            one["State"],
+            output.outcome(one),
             _changed(name, one),
             _message(one),
         )
@@ -263,7 +270,7 @@ def _show_one(deployment: Deployment) -> None:
     lines = [
         f"Deployment {deployment['Number']}, {fmt.ago(deployment['CreatedAt'])} ago{by}",
         _message(deployment),
-        ": ".join(filter(None, (deployment["State"], deployment["Error"]))),
+        ": ".join(filter(None, (output.outcome(deployment), deployment["Error"]))),
     ]
     if task := deployment["FailedTask"]:
         lines.append(f"For its log, run: shoal service logs {task}")

@@ -13,15 +13,16 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from cli.daemon.client import Client
-from cli.daemon.errors import ApiError, CliError, HttpError, if_found
+from cli.daemon.errors import ApiError, CliError, HttpError, NotReady, if_found
 from cli.output import format as fmt
 from cli.output.fit_table import without_shared_host
 from cli.output.progress.manager_wait import SILENCE_S
-from cli.output.progress.service_progress import Progress, interruptible, log_excerpt
-from cli.output.progress.stack_progress import DeployTimeout, Display, named
+from cli.output.progress.service_progress import interruptible, log_excerpt
+from cli.output.progress.stack_progress import DeployTimeout, Display, Progress
 from cli.output.safe_terminal import say
 from common.model.extension_labels import SOURCES
 from common.reasons import Reason
+from common.verdict import State
 
 if TYPE_CHECKING:
     from cli.daemon.answers import DeployedService, Deployment, History, Part, Started
@@ -37,7 +38,9 @@ _DIGEST = re.compile(r"@sha256:[0-9a-f]+")
 
 def history_of(client: Client, stack: str) -> History | None:
     """Return the deployments of a stack, or None if the daemon's release knows none."""
-    return if_found(lambda: _patiently(lambda: client.get(f"/shoal/stacks/{stack}/deployments")))
+    return if_found(
+        lambda: _patiently(client, lambda: client.get(f"/shoal/stacks/{stack}/deployments"))
+    )
 
 
 def last_number(history: History) -> int:
@@ -48,7 +51,7 @@ def start(client: Client, path: str, request: dict[str, Any]) -> Started:
     """Send a request for a deployment, again if its answer is lost. Raises CliError."""
     body = request | {"RequestID": secrets.token_hex(16)}
     try:
-        answer: Started = _patiently(lambda: client.post(path, body), has_answered=True)
+        answer: Started = _patiently(client, lambda: client.post(path, body), has_answered=True)
     except CliError as error:
         if isinstance(error, ApiError) and error.status != 503:
             raise
@@ -57,7 +60,7 @@ def start(client: Client, path: str, request: dict[str, Any]) -> Started:
     return answer
 
 
-def _patiently(ask: Callable[[], T], *, has_answered: bool = False) -> T:
+def _patiently(client: Client, ask: Callable[[], T], *, has_answered: bool = False) -> T:
     """Return `ask()` as soon as there is a leader. A daemon that `has_answered` may restart."""
     deadline = time.monotonic() + (SILENCE_S if has_answered else _ELECTION_S)
     while True:
@@ -73,7 +76,9 @@ def _patiently(ask: Callable[[], T], *, has_answered: bool = False) -> T:
                 is_passing = has_answered
             if not is_passing:
                 raise
-            if time.monotonic() >= deadline:
+            host = client.host
+            client.choose_again()
+            if client.host == host and time.monotonic() >= deadline:
                 raise CliError(str(error) or "the connection to the daemon has ended") from error
             time.sleep(5 * POLL_S)
 
@@ -96,10 +101,7 @@ def wait_ended(
             if deployment["State"] != "running":
                 return deployment
             if timeout_s and time.monotonic() - start_s >= timeout_s:
-                raise DeployTimeout(
-                    f"not done after {timeout_s:g} s: {named(_left(deployment))}; the deployment "
-                    "continues; to see what is in the way, run: shoal why"
-                )
+                raise DeployTimeout(timeout_s, _left(deployment))
             time.sleep(POLL_S * (1 + len(deployment["Services"]) // _PER_POLL))
             deployment = read(client, stack, number)
 
@@ -108,7 +110,7 @@ def read(client: Client, stack: str, number: int) -> Deployment:
     """Return a deployment that is known to have begun. Raises CliError."""
     path = f"/shoal/stacks/{stack}/deployments/{number}"
     try:
-        found: Deployment = _patiently(lambda: client.get(path), has_answered=True)
+        found: Deployment = _patiently(client, lambda: client.get(path), has_answered=True)
     except CliError as error:
         if isinstance(error, ApiError) and error.status == 404:
             raise CliError(f"stack {stack} was removed during deployment {number}") from error
@@ -120,7 +122,7 @@ def read(client: Client, stack: str, number: int) -> Deployment:
 
 def _left(deployment: Deployment) -> list[str]:
     left = (one for one in deployment["Services"] if not one["IsReady"])
-    return [f"{one['Name']} ({one['Status']})" for one in left] or ["its routes do not answer yet"]
+    return [f"{one['Name']} ({one['Status']})" for one in left]
 
 
 def _lines(deployment: Deployment, *, verbose: bool) -> dict[str, Progress]:
@@ -139,8 +141,17 @@ def _lines(deployment: Deployment, *, verbose: bool) -> dict[str, Progress]:
     }
 
 
+def outcome(deployment: Deployment) -> str:
+    """Return the state of a deployment. An unverified one is stored as "succeeded"."""
+    is_unverified = deployment.get("Verdict") == State.UNVERIFIED
+    return State.UNVERIFIED.value if is_unverified else deployment["State"]
+
+
 def failure(client: Client, stack: str, deployment: Deployment) -> CliError:
     """Return the error for a deployment that has not succeeded, with the failed task's log."""
+    if outcome(deployment) == State.UNVERIFIED:
+        text = f"deployment {deployment['Number']} of {stack} is done, but {deployment['Error']}"
+        return NotReady(fmt.printable(text), State.UNVERIFIED)
     verb = "failed" if deployment["State"] == "failed" else "was overtaken"
     lines = [f"deployment {deployment['Number']} of {stack} {verb}: {deployment['Error']}"]
     with contextlib.suppress(CliError, OSError, HttpError):  # the task may be deleted by now
@@ -151,7 +162,7 @@ def failure(client: Client, stack: str, deployment: Deployment) -> CliError:
         if _has_ever_succeeded(client, stack):
             lines.append(f"To go back, run: shoal stack rollback {stack}")
         lines.append("For what to do, run: shoal why")
-    return CliError("\n".join(map(fmt.printable, lines)))
+    return NotReady("\n".join(map(fmt.printable, lines)), State.FAILED)
 
 
 def _has_ever_succeeded(client: Client, stack: str) -> bool:

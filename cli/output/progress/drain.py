@@ -15,13 +15,13 @@ from cli.daemon.status_reasons import task_reason
 from cli.output import format as fmt
 from cli.output.progress.live_line import LiveLine
 from cli.output.progress.manager_wait import ManagerWait
-from common import patience
 from common.reasons import START_OVERDUE
 
 if TYPE_CHECKING:
     from cli.daemon.answers import Task
 
 POLL_S = 0.2
+_ATTEMPTS = 3  # after so many failures, a successor is no longer awaited
 GONE = ("complete", "shutdown", "failed", "rejected", "remove", "orphaned")
 _STOPPED = ("shutdown", "remove")  # desired states
 
@@ -156,7 +156,7 @@ class _Successors:
         failed = [task for task in seen.values() if task["Spec"] == newest["Spec"]]
         if task_reason(newest) in START_OVERDUE:
             return newest
-        is_final = len(failed) >= patience.ATTEMPTS or newest["DesiredState"] == "shutdown"
+        is_final = len(failed) >= _ATTEMPTS or newest["DesiredState"] == "shutdown"
         return failed[-1] if failed and is_final else None
 
 

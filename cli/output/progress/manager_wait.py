@@ -3,9 +3,13 @@
 import time
 from collections.abc import Callable
 
-from cli.daemon.errors import ApiError
+from cli.daemon.client import Client
+from cli.daemon.errors import ApiError, HttpError, NoAnswer
 
 SILENCE_S = 60.0  # give up if no manager can answer for this many seconds
+RESTART_S = 10.0  # the same for the daemon that the command talks to
+PAUSE_S = 0.25
+INTERRUPTIONS = (ApiError, NoAnswer, HttpError, TimeoutError, ConnectionResetError)
 
 
 class ManagerWait:
@@ -18,6 +22,19 @@ class ManagerWait:
     def answered(self) -> None:
         """Record that a manager has answered."""
         self._answered = self._clock()
+
+    def prepare_retry(self, client: Client, error: Exception) -> None:
+        """After one of `INTERRUPTIONS`, pause or change to another manager, or raise `error`."""
+        if isinstance(error, ApiError) and error.status != 503:
+            raise error
+        time.sleep(PAUSE_S)
+        host, limit_s = (
+            client.host,
+            RESTART_S if isinstance(error, NoAnswer | OSError) else SILENCE_S,
+        )
+        client.choose_again()
+        if client.host == host and self._clock() - self._answered > limit_s:
+            raise error
 
     def check(self, error: ApiError) -> None:
         """Raise `error`, except if it says that no manager can answer now.

@@ -1,51 +1,17 @@
-"""Waits until the routes of a stack answer, and says so."""
+"""Prints what the routes of a stack answer."""
 
-import time
 from collections.abc import Mapping
 from typing import Any
 
 import click
 
 from cli.daemon.client import Client
-from cli.daemon.errors import CliError
 from cli.output import format as fmt
-from common.model.routes import CHECK_OFF, NO_RESPONSE, NO_ROUTE, NO_TASK, PROXY, check_path
+from common.model.routes import CHECK_OFF, NO_RESPONSE, NO_TASK, PROXY, check_path
 
-WAIT_S = 60.0  # without a health check, a task runs before its program listens
-SILENCE_S = 10.0  # no answer at all is no error: the leader may not be able to reach a proxy
-POLL_S = 0.25
 _SCHEMES = ("http", "https")
-_REFUSALS = (NO_TASK, NO_ROUTE)
 
 Shown = dict[str, Any]
-
-
-def wait_answering(client: Client, stack: str, timeout_s: float) -> list[Shown]:
-    """Return the stack's routes when all that have tasks answer. Raises CliError.
-
-    Also warns of nodes whose proxy fails.
-    """
-    found = check_routes(client, stack, timeout_s)
-    _warn_of_failed_proxies(client)
-    return found
-
-
-def check_routes(client: Client, stack: str, timeout_s: float) -> list[Shown]:
-    """Try the stack's routes for `timeout_s` seconds, but at most `WAIT_S`. Raises CliError."""
-    start = time.monotonic()
-    answers: dict[str, str] = {}  # the leader may have no time to try all routes each time
-    while True:
-        found: list[Shown] = client.get("/shoal/routes", stack=stack, **{"try": True})
-        answers |= {one["Name"]: one["Answer"] for one in found if one["Answer"]}
-        found = _with_answers(found, answers)
-        silent = [one for one in found if one["Tasks"] and one["Answer"] not in _SCHEMES]
-        failed = [one for one in silent if not one["Proxies"] or one["Answer"] in _REFUSALS]
-        is_late = time.monotonic() - start >= min(timeout_s, WAIT_S if failed else SILENCE_S)
-        if is_late and failed:
-            raise CliError(f"route {failed[0]['Name']} does not answer: {_reason(failed[0])}")
-        if is_late or not silent:
-            return found
-        time.sleep(POLL_S)
 
 
 def answers(client: Client, stack: str) -> list[Shown]:
@@ -77,17 +43,6 @@ def _warn_of_failed_proxies(client: Client) -> None:
             reasons = "; ".join(problem["Reasons"])
             text = f"WARNING: not all nodes serve routes: {reasons}; see: shoal why {PROXY}"
             click.echo(fmt.printable(text), err=True)
-
-
-def _reason(route: Shown) -> str:
-    if not route["Proxies"]:
-        return f"no proxy runs; see: shoal why {PROXY}"
-    if route["Answer"] == NO_ROUTE:
-        return f"the proxy has not loaded it; see: shoal why {route['Service']}"
-    return (
-        f"the proxy cannot connect to port {route['Port']} of the tasks; see: shoal why "
-        f"{route['Service']}"
-    )
 
 
 def options(route: Shown) -> str:

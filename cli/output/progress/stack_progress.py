@@ -5,146 +5,69 @@ from __future__ import annotations
 import shutil
 import sys
 import time
-from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, NamedTuple
 
 import click
 
 from cli.daemon.client import Client
-from cli.daemon.errors import ApiError, CliError
-from cli.output.format import listed
-from cli.output.progress.manager_wait import ManagerWait
-from cli.output.progress.service_progress import (
-    HINT,
-    POLL_S,
-    Progress,
-    Watch,
-    explained,
-    image_checks,
-    interruptible,
-)
+from cli.daemon.errors import NotReady
+from cli.output import format as fmt
+from cli.output.progress.service_progress import HINT, interruptible, reports
 from cli.output.safe_terminal import draw, printable
-from common.patience import Activity
+from common.verdict import State
 
 if TYPE_CHECKING:
-    from cli.daemon.answers import Node, Service, Task
+    from cli.daemon.answers import Report
 
-# Maximum number of ids in a request's filter. For a larger stack, all services are requested.
-_NAMED_MAX = 100
 _NAMES_MAX = 3  # maximum number of services that an error names
-_PER_POLL = 50  # for each such number of services, the pause between requests grows by POLL_S
 
 
-class DeployTimeout(CliError):
+class Progress(NamedTuple):
+    """The line of a service. `over` says that there is nothing more to wait for."""
+
+    text: str
+    over: bool = False
+
+
+class DeployTimeout(NotReady):
     """Services are not ready within the time limit."""
+
+    def __init__(self, timeout_s: float, left: list[str]) -> None:
+        what = fmt.listed(left, _NAMES_MAX) if left else "its routes do not answer yet"
+        super().__init__(
+            f"not done after {timeout_s:g} s: {what}; the deployment continues; to see what is in "
+            "the way, run: shoal why",
+            State.WAITING,
+        )
 
 
 def wait_deployed(
     client: Client,
-    services: Mapping[str, str],
+    services: Sequence[str],
     *,
-    timeout_s: float | None,
+    timeout_s: float,
     quiet: bool,
-    clock: Callable[[], float] = time.monotonic,
-    pause: Callable[[float], None] = time.sleep,
-) -> dict[str, Progress]:
-    """Wait until all services are ready, and return their progress by name.
+    rollback: bool = False,
+) -> Report:
+    """Return the leader's verdict on `services`.
 
-    `services` maps ids to names. If one service fails, the wait ends, because other services may
-    depend on the failed one. Raises DeployTimeout after `timeout_s` seconds, or another CliError.
-    The cluster continues the deployment even then.
+    Raises DeployTimeout after `timeout_s` seconds, unless that is 0, or another CliError.
     """
-    has_check = image_checks(client)
-    watches = {id: Watch(clock=clock, has_check=has_check) for id in services}
-    shown = Display(quiet=quiet)
-    found: dict[str, Progress] = {}
-    deadline = None if timeout_s is None else clock() + timeout_s
-    managers = ManagerWait(clock)
+    shown, start_s = Display(quiet=quiet), time.monotonic()
     with interruptible("services"):
-        while services:
-            found = _progress(client, services, watches, found, managers)
-            if any(watch.is_troubled for watch in watches.values()):
+        for report in reports(client, services, rollback=rollback):
+            if report.get("IsTroubled"):
                 shown.hint()
+            found = {
+                one["Name"]: Progress(fmt.printable(one["Status"]), one["Verdict"] != State.WAITING)
+                for one in report["Services"]
+            }
             shown.show(found)
-            if found and (any(one.failure for one in found.values()) or not _left(found)):
-                break
-            if deadline is not None and clock() >= deadline:
-                states = [f"{name} ({found[name].text})" for name in _left(found)]
-                raise DeployTimeout(
-                    f"not done after {timeout_s:g} s: {named(states or list(services.values()))}; "
-                    "the deployment continues; to see what is in the way, run: shoal why"
-                )
-            pause(POLL_S * (1 + len(services) // _PER_POLL))
-    failed = [(id, name, why) for id, name in services.items() if (why := found[name].failure)]
-    for id, name, why in failed[:_NAMES_MAX]:
-        found[name] = found[name]._replace(failure=explained(client, id, why))
-    return found
-
-
-def _progress(
-    client: Client,
-    services: Mapping[str, str],
-    watches: Mapping[str, Watch],
-    before: dict[str, Progress],
-    managers: ManagerWait,
-) -> dict[str, Progress]:
-    """Return the progress of each service, or `before` if no manager can answer now.
-
-    Raises CliError if a service was removed, or if no manager has answered for a long time.
-    """
-    try:
-        states = _states(client, list(services))
-    except ApiError as error:
-        managers.check(error)
-        return before
-    managers.answered()
-    found = {}
-    left = {*_left(before)}
-    around = max(
-        (watches[id].setbacks.activity for id, name in services.items() if name in left),
-        default=Activity.TRYING,
-    )
-    # Services that have converged are followed, too: they may crash while others are starting.
-    for id, name in services.items():
-        if id not in states:
-            raise CliError(f"service {name} was removed before all its tasks ran")
-        found[name] = watches[id].progress(*states[id], around)
-    return found
-
-
-def _left(found: Mapping[str, Progress]) -> list[str]:
-    return [name for name, one in found.items() if not one.over]
-
-
-def check(found: Mapping[str, Progress]) -> None:
-    """Raise CliError if a service failed."""
-    failed = [f"{name}: {one.failure}" for name, one in found.items() if one.failure]
-    if not failed:
-        return
-    others = len(failed) - _NAMES_MAX
-    more = f"; {others} more failed" if others > 0 else ""
-    more += f"; still under way: {named(_left(found))}" if _left(found) else ""
-    *first, last = failed[:_NAMES_MAX]
-    reason, newline, details = last.partition("\n")
-    raise CliError("\nError: ".join([*first, reason + more + newline + details]))
-
-
-def named(names: list[str]) -> str:
-    """Return a text with the first of `names`, and the number of the remaining names."""
-    return listed(names, _NAMES_MAX)
-
-
-def _states(client: Client, ids: list[str]) -> dict[str, tuple[Service, list[Task], list[Node]]]:
-    """Return each service with its tasks and all nodes, for `Watch.progress`."""
-    few = len(ids) <= _NAMED_MAX
-    services = client.get("/services", filters={"id": ids} if few else None, status=True)
-    wanted = {"service": ids} if few else {}
-    tasks = client.get("/tasks", filters=wanted | {"_up-to-date": ["true"]})
-    nodes = client.get("/nodes")
-    by_service: dict[str, list[Task]] = {}
-    for task in tasks:
-        by_service.setdefault(task.get("ServiceID", ""), []).append(task)
-    return {item["ID"]: (item, by_service.get(item["ID"], []), nodes) for item in services}
+            if report["Verdict"] == State.WAITING and 0 < timeout_s <= time.monotonic() - start_s:
+                left = [f"{name} ({one.text})" for name, one in found.items() if not one.over]
+                raise DeployTimeout(timeout_s, left)
+    return report
 
 
 class Display:
@@ -172,7 +95,7 @@ class Display:
         click.echo(HINT.format("services"), err=True)
 
     def show(self, found: Mapping[str, Progress]) -> None:
-        texts = {name: str(one.failure or one.text) for name, one in found.items()}
+        texts = {name: one.text for name, one in found.items()}
         if self._quiet or texts == self._last:
             return
         changed = {name: text for name, text in texts.items() if self._last.get(name) != text}

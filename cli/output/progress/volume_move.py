@@ -8,9 +8,11 @@ from typing import Any
 import click
 
 from cli.daemon.client import Client
-from cli.daemon.errors import ApiError, CliError, HttpError
+from cli.daemon.errors import ApiError, CliError, HttpError, NotReady
 from cli.output import format as fmt
 from cli.output.progress.live_line import LiveLine
+from cli.output.progress.manager_wait import INTERRUPTIONS, ManagerWait
+from common.verdict import State
 
 _FAILURES = (CliError, OSError, ValueError, HttpError)
 
@@ -47,7 +49,7 @@ class Follower:
             response.remove_time_limit()
             try:
                 last = _print(self._reports(response), detach=detach)
-            except (OSError, ValueError, HttpError) as cause:
+            except _FAILURES as cause:
                 raise CliError(self._lost()) from cause
         if not _is_last(last):
             click.echo(f"it runs in the cluster; to see its result: shoal volume wait {self._name}")
@@ -56,13 +58,32 @@ class Follower:
             with contextlib.suppress(*_FAILURES):  # then `shoal why` reports the failure, too
                 self._client.delete(change_path(self._name), id=self._id)
         if error:
-            raise CliError(error)
+            raise NotReady(error, State(last.get("Verdict", State.FAILED)))
         return True
 
     def _reports(self, lines: Iterable[bytes]) -> Iterator[dict[str, Any]]:
-        for item in _decoded(lines):
-            self._id = item.get("ID", self._id)
-            yield item
+        """Yield the reports in `lines`. If they break off, continue with the next leader's."""
+        steps: set[str] = set()
+        items, repeated, managers = _decoded(lines), set[str](), ManagerWait()
+        while True:
+            try:
+                for item in items:
+                    self._id = self._id or item.get("ID", "")
+                    if item.get("ID", self._id) != self._id:  # that is another change
+                        raise CliError(self._lost())
+                    if item.get("Verdict") == State.WAITING:
+                        break
+                    if item.get("Step") not in repeated:
+                        steps.add(item.get("Step", ""))
+                        yield item
+                raise HttpError("the last report is missing")
+            except (*INTERRUPTIONS, ValueError) as error:
+                if not self._id:
+                    raise
+                if steps != repeated:
+                    managers.answered()
+                managers.prepare_retry(self._client, error)
+            items, repeated = self._client.objects("GET", change_path(self._name)), set(steps)
 
     def _lost(self) -> str:
         if self._id:
@@ -104,7 +125,7 @@ def follow_steps(client: Client, path: str, query: dict[str, object], body: byte
                 "the connection to the leader was lost before the end; repeat the command"
             ) from cause
     if error := last.get("Error"):
-        raise CliError(error)
+        raise NotReady(error, State(last.get("Verdict", State.FAILED)))
 
 
 def _decoded(lines: Iterable[bytes]) -> Iterator[dict[str, Any]]:

@@ -192,7 +192,7 @@ def serving(task: Task, boot_id: str = "") -> bool:
     does not count.
     """
     said = not boot_id or task.status.boot_id == boot_id
-    return said and task.status.state is TaskState.RUNNING and not stopping(task)
+    return said and task.status.is_up and not stopping(task)
 
 
 def files(tasks: Iterable[Task]) -> dict[str, str]:

@@ -8,6 +8,7 @@ Key = tuple[str, str]  # method and path, without the patterns of placeholders
 
 # Routes whose method says that they change something -> why only their refusals are recorded
 NOT_RECORDED: dict[Key, str] = {
+    ("POST", "/shoal/verdict"): "only waits",
     ("POST", "/auth"): "only checks a login",
     ("POST", "/containers/{id}/wait"): "only waits",
     ("POST", "/containers/{id}/resize"): "only tells the size of a terminal",

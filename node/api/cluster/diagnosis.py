@@ -3,13 +3,14 @@
 import asyncio
 import datetime as dt
 from collections.abc import AsyncGenerator
-from contextlib import closing
+from contextlib import aclosing, closing
 from typing import TYPE_CHECKING
 
 from aiohttp import web
 
 from common.clock import Clock
 from common.model.alert import Incident
+from common.model.base import Model
 from common.model.caller import acting_as, restricted_caller
 from common.model.node import Node
 from common.model.service import Service
@@ -30,6 +31,10 @@ if TYPE_CHECKING:
     from manager.store.change import Event
 
 
+class VerdictRequest(Model, frozen=True, kw_only=True):
+    services: tuple[str, ...]  # names or ids; too many for a URL
+
+
 class DiagnosisRoutes:
     def __init__(self, daemon: Backend) -> None:
         self._daemon = daemon
@@ -40,6 +45,7 @@ class DiagnosisRoutes:
             Route("GET", "/shoal/history", self.history, on_leader=True, stale=True),
             Route("GET", "/shoal/incidents", self.incidents, on_leader=True, stale=True),
             Route("GET", "/shoal/usage-history", self.usage, on_leader=True),
+            Route("POST", "/shoal/verdict", self.verdict, on_leader=True, endless=True),
             Route("GET", "/shoal/watch", self.watch, on_leader=True, endless=True),
         ]
 
@@ -121,6 +127,32 @@ class DiagnosisRoutes:
         # Any node may have run tasks that are deleted by now.
         found = await manager.usage_of(view.find(Node), span + wanted.id)
         return json_response(_shown(total([*found.values()])))
+
+    async def verdict(self, request: web.Request) -> web.StreamResponse:
+        """Send the progress of services that were just changed, one JSON object in each line.
+
+        The last one has the verdict, unless this manager has stopped leading before.
+        """
+        # Imported on first use, because only managers need it.
+        from manager.verdicts.service_changes import reports
+
+        manager, asked = leading_manager(self._daemon), await params.read(request, VerdictRequest)
+        await manager.catch_up()
+        term, services = (
+            manager.term,
+            [*map(manager.api.services.get, dict.fromkeys(asked.services))],
+        )
+        flags = {name: params.strict_flag(request, name) for name in ("rollback", "forced")}
+
+        async def while_leading() -> AsyncGenerator[object, None]:
+            found = reports(manager.store, self._daemon.clock, term.routes, services, **flags)
+            async with aclosing(found):
+                async for report in found:
+                    if not manager.is_leader or manager.term is not term:
+                        return
+                    yield report
+
+        return await json_objects(request, while_leading(), _LINES)
 
     async def watch(self, request: web.Request) -> web.StreamResponse:
         """Send an overview of services, nodes and problems, and then its changes.

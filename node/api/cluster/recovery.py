@@ -10,9 +10,10 @@ from collections.abc import Awaitable, Callable
 import msgspec
 from aiohttp import web
 
-from common.errors import Conflict, Invalid, ShoalError, describe
+from common.errors import Conflict, Invalid, ShoalError, Unverified, describe
 from common.model.backups import Kit
 from common.model.node import Node
+from common.verdict import State
 from node.api.cluster.services import leading_manager
 from node.api.server import params
 from node.api.server.backend import Backend
@@ -87,6 +88,7 @@ class RecoveryRoutes:
                 answers=self._answers,
                 clock=self._daemon.clock,
                 say=say,
+                routes=manager.term.routes,
             ).run(kit, ids, wanted)
 
         return await self._with_progress(request, work)
@@ -119,6 +121,8 @@ class RecoveryRoutes:
         try:
             async with self._busy:
                 await work(lambda text: send({"Step": text}))
+        except Unverified as error:
+            await send({"Error": str(error), "Verdict": State.UNVERIFIED})
         except (ShoalError, OSError) as error:
             is_empty = self._daemon.swarm.state == "inactive"
             text = str(error) if isinstance(error, ShoalError) else describe(error)

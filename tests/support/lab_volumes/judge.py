@@ -83,7 +83,13 @@ class Judge:
         new = {id for name in chosen for id in self.ledgers[name].writers.keys() - known[name]}
         ended = new - self._active() if new else set()
         is_unsure = self.is_disturbed or UNSURE.search(done.stdout)
-        worked = True if done.returncode == 0 else None if is_unsure else False
+        worked = (
+            True
+            if done.returncode == 0 or " is done, but " in done.stdout
+            else None
+            if is_unsure
+            else False
+        )
         for name in chosen:
             self.ledgers[name].chosen(worked=worked, ended=ended)
             if worked is not False:

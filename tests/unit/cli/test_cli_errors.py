@@ -13,14 +13,6 @@ from cli.daemon.errors import ApiError, CliError, HttpError
 from cli.flags import types
 from cli.main import shoal
 from cli.output.command import for_each
-from cli.output.progress.service_progress import Progress, UpdateFailed, Watch, wait_converged
-from cli.output.progress.setbacks import TasksFailed
-
-
-@pytest.fixture(autouse=True)
-def no_stability_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Do not wait to see whether tasks continue to run."""
-    monkeypatch.setattr("cli.output.progress.service_progress.STABLE_S", 0)
 
 
 def test_env_file_that_is_not_text_is_refused(tmp_path: Path) -> None:
@@ -120,148 +112,18 @@ def test_permission_error_of_the_socket_says_what_to_do(monkeypatch: pytest.Monk
 def test_rebalance_succeeds_after_an_earlier_rollback(monkeypatch: pytest.MonkeyPatch) -> None:
     """`service rebalance` may look at the tasks before they begin to move."""
     move = {"Service": "web", "ServiceID": "s1", "Slot": 1, "FromNode": "m1", "ToNode": "m2"}
-    task = {"Status": {"State": "running"}, "DesiredState": "running", "NodeID": "n1"}
-    answers = {
-        "/nodes": [{"ID": "n1", "Status": {"State": "ready"}}],
-        "/tasks": [task],
-        "/services": [
-            {
-                "Spec": {"Mode": {"Replicated": {"Replicas": 1}}, "TaskTemplate": {}},
-                "UpdateStatus": {"State": "rollback_completed", "Message": "rollback completed"},
-            }
-        ],
-    }
-    monkeypatch.setattr(Client, "get", lambda self, path, **_: answers[path])
+    flags: dict[str, bool] = {}
+    monkeypatch.setattr(
+        "cli.commands.services.rebalance.wait_converged", lambda *_, **given: flags.update(given)
+    )
     monkeypatch.setattr(Client, "post", lambda self, path, **_: [move])
     result = CliRunner().invoke(shoal, ["service", "rebalance", "web"])
-    assert result.exit_code == 0, result.output
+    assert (result.exit_code, flags["rollback"]) == (0, True), result.output
 
 
 def test_no_move_does_not_prove_an_even_spread(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Client, "post", lambda self, path, **_: [])
     assert "or cannot move" in CliRunner().invoke(shoal, ["service", "rebalance", "web"]).output
-
-
-class _GlobalServiceCluster:
-    """Plays a cluster that creates the tasks of a global service with a delay."""
-
-    def __init__(self) -> None:
-        self.asked = 0
-
-    def get(self, path: str, **_: object) -> Any:
-        if path == "/nodes":
-            return [{"ID": "n1", "Status": {"State": "ready"}}]
-        if path != "/tasks":
-            return [{"Spec": {"Mode": {"Global": {}}, "TaskTemplate": {}}}]
-        self.asked += 1
-        state, desired = ("starting", "ready") if self.asked == 2 else ("running", "running")
-        task = {"Status": {"State": state}, "DesiredState": desired, "NodeID": "n1"}
-        return [task] if self.asked > 1 else []
-
-
-def test_wait_for_a_new_global_service_includes_its_first_tasks() -> None:
-    client = _GlobalServiceCluster()
-    wait_converged(client, "s", quiet=True)  # type: ignore[arg-type]
-    assert client.asked == 3
-
-
-def test_a_global_service_has_converged_if_all_nodes_run_a_task() -> None:
-    """The managers say how many tasks they want.
-
-    Just after a change of the spec, nothing else shows that tasks are missing.
-    """
-    spec = {"Mode": {"Global": {}}, "TaskTemplate": {}}
-    service = {"Spec": spec, "ServiceStatus": {"RunningTasks": 2, "DesiredTasks": 2}}
-    task = {"Status": {"State": "running"}, "DesiredState": "running", "NodeID": "n1"}
-    nodes = [{"ID": "n1", "Status": {"State": "ready"}}]
-    assert Watch().progress(service, [task], nodes) == Progress("1 of 2 tasks running")
-    assert Watch().progress(service, [task, task], nodes).over
-
-
-def test_update_with_force_waits_for_the_run_of_a_scheduled_job() -> None:
-    status = {"JobIteration": {"Index": 1}, "NextExecution": "2026-12-24T03:30:00Z"}
-    spec = {"Mode": {"ReplicatedJob": {"TotalCompletions": 1}}, "TaskTemplate": {}}
-    service = {"Spec": spec, "JobStatus": status}
-    assert Watch().progress(service, [], []).over
-    assert Watch(forced=True).progress(service, [], []) == Progress("0 of 1 tasks completed")
-
-
-class _RollbackCluster:
-    """Plays a cluster in which a service is rolled back."""
-
-    def __init__(self) -> None:
-        self._states = iter([("rollback_started", "because of t1"), ("rollback_completed", "done")])
-
-    def get(self, path: str, **_: object) -> Any:
-        if path != "/services":
-            return []
-        state, message = next(self._states)
-        mode = {"Replicated": {"Replicas": 0}}
-        status = {"State": state, "Message": message}
-        return [{"Spec": {"Mode": mode, "TaskTemplate": {}}, "UpdateStatus": status}]
-
-
-def test_a_rollback_is_a_failure_unless_the_user_asked_for_a_rollback() -> None:
-    wait_converged(_RollbackCluster(), "s", quiet=True, rollback=True)  # type: ignore[arg-type]
-    with pytest.raises(UpdateFailed, match="rollback completed: because of t1"):
-        wait_converged(_RollbackCluster(), "s", quiet=True)  # type: ignore[arg-type]
-
-
-class _UnchangingCluster:
-    """Plays a cluster in which the tasks of a service never change."""
-
-    def __init__(self, mode: dict[str, Any], condition: str, states: list[tuple[str, str]]) -> None:
-        """Set the (state, desired state) of each slot's task."""
-        self._service = {
-            "Spec": {"Mode": mode, "TaskTemplate": {"RestartPolicy": {"Condition": condition}}},
-            "JobStatus": {"JobIteration": {"Index": 2}},
-        }
-        self._tasks = [
-            {
-                "CreatedAt": "2026-01-01T00:00:00Z",
-                "Slot": slot,
-                "Status": {"State": state, "Timestamp": "x", "Err": f"task: {state}"},
-                "DesiredState": desired,
-                "NodeID": "n1",
-                "JobIteration": {"Index": 2},
-            }
-            for slot, (state, desired) in enumerate(states, 1)
-        ]
-        if "Replicated" not in mode:
-            earlier = {"JobIteration": {"Index": 1}, "Status": {}, "DesiredState": "remove"}
-            self._tasks.append(earlier)
-
-    def get(self, path: str, **_: object) -> Any:
-        if path == "/nodes":
-            return [{"ID": "n1", "Status": {"State": "ready"}}]
-        return self._tasks if path == "/tasks" else [self._service]
-
-
-_JOB = {"ReplicatedJob": {"TotalCompletions": 2, "MaxConcurrent": 1}}
-_COMPLETED = ("complete", "complete")
-
-
-@pytest.mark.parametrize(
-    ("mode", "states"),
-    [
-        (_JOB, [_COMPLETED, _COMPLETED]),
-        ({"GlobalJob": {}}, [_COMPLETED]),
-        ({"Replicated": {"Replicas": 2}}, [("running", "running"), ("complete", "shutdown")]),
-    ],
-    ids=["replicated job", "global job", "tasks that need not run again"],
-)
-def test_wait_ends_when_all_tasks_have_completed(
-    mode: dict[str, Any], states: list[tuple[str, str]]
-) -> None:
-    wait_converged(_UnchangingCluster(mode, "none", states), "s", quiet=True)  # type: ignore[arg-type]
-
-
-@pytest.mark.parametrize("mode", [_JOB, {"Replicated": {"Replicas": 2}}])
-def test_wait_fails_if_a_failed_task_will_not_be_restarted(mode: dict[str, Any]) -> None:
-    done = _COMPLETED if mode is _JOB else ("complete", "shutdown")
-    client = _UnchangingCluster(mode, "none", [done, ("failed", "shutdown")])
-    with pytest.raises(TasksFailed, match="1 task failed and will not be restarted: task: failed"):
-        wait_converged(client, "s", quiet=True)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(("words", "code"), [("-q", 0), ("--replicas 5", 2), ("--image a:1", 2)])

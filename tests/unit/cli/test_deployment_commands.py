@@ -6,8 +6,7 @@ from click.testing import CliRunner
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError
 from cli.main import shoal
-from cli.output.progress.service_progress import Progress
-from cli.output.progress.stack_progress import Display
+from cli.output.progress.stack_progress import Display, Progress
 
 PATH = "/shoal/stacks/s/deployments"
 IMAGE = "Image: s_web@sha256:aaaaaaaaaaaa → s_web@sha256:bbbbbbbbbbbb"

@@ -1,107 +1,155 @@
-"""Tests when a command reports that a service runs. Its tasks must not end at once."""
+"""Tests how commands wait for the leader's verdict, and what they do with older leaders."""
 
-from typing import Any
+import io
+import itertools
+import json
+from types import SimpleNamespace
 
 import pytest
 
-from cli.output.progress.service_progress import Progress, Watch
-
-NODES = [{"ID": "n", "Status": {"State": "ready"}}]
-WAITING = Progress("1 of 1 tasks running; waiting 5 s to see that they stay up")
-DONE = Progress("1 of 1 tasks running: converged", over=True)
-
-
-def service(**container: Any) -> dict[str, Any]:
-    template = {"ContainerSpec": container}
-    return {"Spec": {"Mode": {"Replicated": {"Replicas": 1}}, "TaskTemplate": template}}
+from cli.commands.stacks import stack_deployments
+from cli.daemon.errors import ApiError, CliError, NoAnswer
+from cli.output.progress import manager_wait, older_leader
+from cli.output.progress.service_progress import wait_converged
+from cli.output.progress.volume_move import Follower
 
 
-def task(id: str, state: str = "running", error: str = "") -> dict[str, Any]:
-    status = {"State": state, "Err": error, "Timestamp": "2026-01-01T00:00:00Z"}
-    return {"ID": id, "NodeID": "n", "DesiredState": "running", "Status": status}
+@pytest.fixture(autouse=True)
+def no_pauses(monkeypatch):
+    monkeypatch.setattr(manager_wait, "PAUSE_S", 0)
+    clock = SimpleNamespace(monotonic=itertools.count().__next__, sleep=lambda _: None)
+    monkeypatch.setattr(older_leader, "time", clock)
 
 
-class Clock:
-    now = 0.0
+class Stream(io.BytesIO):
+    status = 200
 
-    def __call__(self) -> float:
-        return self.now
+    def remove_time_limit(self):
+        pass
 
 
-def test_a_service_has_converged_when_its_tasks_ran_for_5_seconds() -> None:
-    """Each new task starts these five seconds again."""
-    clock = Clock()
-    watch = Watch(clock=clock)
-    looks = []
-    crashed = task("a", "failed", "task: non-zero exit (1)")
-    for clock.now, tasks in [
-        (0, [task("a")]),
-        (4, [crashed]),
-        (5, [crashed, task("b")]),
-        (9, [crashed, task("c")]),
-        (13.9, [task("c")]),
-        (14, [task("c")]),
-    ]:
-        looks.append(watch.progress(service(), tasks, NODES))
-    down = Progress("0 of 1 tasks running, 1 failed attempt: task: non-zero exit (1)")
-    again = Progress(f"{WAITING.text}, as one ended: task: non-zero exit (1)")
-    assert looks == [WAITING, down, again, again, WAITING, DONE]
+class Daemon:
+    """Gives one of `answers` to each request for a stream: its objects, or an error."""
+
+    host = "ssh://m1"
+
+    def choose_again(self):
+        pass
+
+    def __init__(self, *answers, shown=None):
+        self.answers, self.shown = list(answers), shown or {}
+
+    def open(self, *_, **__):
+        if isinstance(answer := self.answers.pop(0), Exception):
+            raise answer
+        return Stream("".join(json.dumps(one) + "\n" for one in answer).encode())
+
+    def objects(self, *_):
+        yield from map(json.loads, self.open())
+
+    def get(self, path, **_):
+        return self.shown.get(path, [])
+
+    def delete(self, *_, **__):
+        pass
+
+
+def report(verdict):
+    service = {"Name": "web", "Verdict": "ready", "Status": "converged"}
+    return {"Verdict": verdict, "Reason": "its route", "Services": [service]}
+
+
+def exit_code(command, *arguments, **named):
+    code, text = 0, ""
+    try:
+        command(*arguments, **named)
+    except CliError as error:
+        code, text = error.exit_code, str(error)
+    assert text.startswith("unverified: ") == (code == 3)
+    return code
+
+
+BREAKS = ApiError(503, "no leader"), NoAnswer("it restarts"), []
+verdicts = pytest.mark.parametrize(
+    ("verdict", "code"), [("ready", 0), ("failed", 1), ("unverified", 3)]
+)
+
+
+@verdicts
+def test_only_a_verdict_ends_the_wait(capsys, verdict, code):
+    daemon = Daemon([report("waiting")], *BREAKS, [report(verdict)])
+    assert exit_code(wait_converged, daemon, "web", quiet=False) == code
+    assert (daemon.answers, capsys.readouterr().out) == ([], "" if code else "converged\n")
+
+
+def test_a_daemon_that_stays_away_leaves_the_result_unknown(monkeypatch):
+    monkeypatch.setattr(manager_wait, "RESTART_S", -1)
+    with pytest.raises(CliError, match="result is not known"):
+        wait_converged(Daemon([report("waiting")], NoAnswer("gone")), "web", quiet=True)
+
+
+@verdicts
+def test_a_move_is_followed_under_the_next_leader(capsys, verdict, code):
+    first, lost = {"ID": "1", "Step": "stopping"}, {"Error": "new leader", "Verdict": "waiting"}
+    last = {"Error": "done, but", "Verdict": verdict} if code else {"IsDone": True}
+    daemon = Daemon([first, lost], *BREAKS, [first, {"Step": "starting"}, last])
+    assert exit_code(Follower(daemon, "data").wait) == code
+    assert capsys.readouterr().out == "stopping\nstarting\n"
+
+
+def test_the_success_of_another_move_does_not_count():
+    daemon = Daemon([{"ID": "2"}], [{"ID": "1"}, {"IsDone": True}])
+    assert exit_code(Follower(daemon, "data").wait) == 1
+
+
+@verdicts
+def test_a_deployment_that_changes_nothing_asks_again(verdict, code):
+    daemon = Daemon([report(verdict)], shown={"/shoal/routes": [{"ServiceID": "web"}]})
+    started = {"Deployment": {"State": "succeeded", "Number": 1, "Services": []}, "Parts": []}
+    how = stack_deployments.Waiting(False, 0, quiet=True, verbose=False, as_json=False)
+    assert exit_code(stack_deployments.follow, daemon, "shop", started, how) == code
+
+
+def test_an_unverified_deployment_is_not_said_to_run(capsys):
+    ended = {"State": "succeeded", "Verdict": "unverified", "Error": "no proxy", "RolledBackBy": 0}
+    started = {"Deployment": ended | {"Number": 1, "Services": []}, "Parts": []}
+    how = stack_deployments.Waiting(False, 0, quiet=False, verbose=False, as_json=False)
+    assert exit_code(stack_deployments.follow, Daemon(), "shop", started, how) == 3
+    assert "runs" not in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
-    ("test", "expected"),
+    ("mode", "condition", "update", "states", "code"),
     [
-        (["CMD-SHELL", "true"], DONE),
-        (["CMD", "true"], DONE),
-        (["NONE"], WAITING),
-        ([], WAITING),
-        (None, WAITING),
+        ("Replicated", "any", "", "running/running", 0),
+        ("Replicated", "any", "paused", "running/running", 1),
+        ("Replicated", "any", "rollback_completed", "running/running", 1),
+        ("Replicated", "any", "", "shutdown/failed ready/ready", 3),
+        ("Replicated", "none", "", "shutdown/failed", 1),
+        ("Replicated", "none", "", "shutdown/complete", 0),
+        ("Global", "any", "", "", 3),
+        ("ReplicatedJob", "none", "", "complete/complete", 0),
+        ("ReplicatedJob", "none", "", "shutdown/failed", 1),
     ],
 )
-def test_a_service_with_a_health_check_needs_no_further_wait(
-    test: list[str] | None, expected: Progress
-) -> None:
-    """A task with a health check is RUNNING only when it is healthy."""
-    checked = service(Healthcheck={"Test": test})
-    assert Watch(clock=Clock()).progress(checked, [task("a")], NODES) == expected
-
-
-@pytest.mark.parametrize(
-    ("test", "expected"), [([], DONE), (["NONE"], WAITING), (["CMD", "true"], DONE)]
-)
-def test_the_health_check_of_the_image_counts_unless_disabled(
-    test: list[str], expected: Progress
-) -> None:
-    checked = service(Image="web:1", Healthcheck={"Test": test})
-    watch = Watch(clock=Clock(), has_check={"web:1"}.__contains__)
-    assert watch.progress(checked, [task("a")], NODES) == expected
-
-
-@pytest.mark.parametrize("state", ["starting", "running"])
-def test_scaling_to_zero_waits_until_the_tasks_have_stopped(state: str) -> None:
-    """The next command may copy or remove their files."""
-    stopped = service(Healthcheck={"Test": ["CMD", "true"]})
-    stopped["Spec"]["Mode"]["Replicated"]["Replicas"] = 0
-    last = task("a", state) | {"DesiredState": "remove"}
-    assert Watch().progress(stopped, [last], NODES) == Progress("waiting for 1 task to stop")
-    assert Watch().progress(stopped, [last], [{"ID": "n", "Status": {"State": "down"}}]).over
-    assert Watch().progress(stopped, [last | {"Status": {"State": "shutdown"}}], NODES).over
-
-
-@pytest.mark.parametrize(
-    ("state", "availability", "ends"),
-    [("down", "active", True), ("ready", "drain", True), ("ready", "active", False)],
-)
-def test_the_wait_for_a_global_job_ends_if_only_unavailable_nodes_are_left(
-    state: str, availability: str, ends: bool
-) -> None:
-    run = {"JobIteration": {"Index": 1}}
-    job = {"Spec": {"Mode": {"GlobalJob": {}}, "TaskTemplate": {}}, "JobStatus": run}
-    nodes = [
-        *NODES,
-        {"ID": "m", "Status": {"State": state}, "Spec": {"Availability": availability}},
+def test_the_wait_with_an_older_leader(mode, condition, update, states, code):
+    template = {"RestartPolicy": {"Condition": condition}}
+    run = {"JobIteration": {"Index": 1}} if "Job" in mode else {}
+    service = {
+        "Spec": {"Name": "web", "Mode": {mode: {"TotalCompletions": 1}}, "TaskTemplate": template},
+        "ServiceStatus": {"DesiredTasks": int(bool(states))},
+        "UpdateStatus": {"State": update},
+    } | ({"JobStatus": run} if run else {})
+    tasks = [
+        run
+        | {
+            "ID": state,
+            "DesiredState": desired,
+            "Status": {"State": state, "Err": "exit 1" * (state == "failed")},
+        }
+        for desired, state in (pair.split("/") for pair in states.split())
     ]
-    stopped = task("b") | run | {"NodeID": "m", "DesiredState": "shutdown"}
-    assert not Watch().progress(job, [task("a") | run, stopped], nodes).over
-    now = Watch().progress(job, [task("a", "complete") | run, stopped], nodes)
-    assert (now.over, "has not completed on 1 node" in str(now.failure)) == (ends, ends)
+    daemon = Daemon(
+        ApiError(404, "page not found"), shown={"/services": [service], "/tasks": tasks}
+    )
+    assert exit_code(wait_converged, daemon, "web", quiet=True) == code

@@ -25,12 +25,18 @@ def service(id: str, running: int, **update: str) -> tuple[dict[str, Any], list[
     """Return a service with two replicas, and its tasks."""
     spec = {"Name": f"s_{id}", "Mode": {"Replicated": {"Replicas": 2}}, "TaskTemplate": {}}
     task = {
+        "ID": "t",
         "ServiceID": id,
         "NodeID": "n",
         "DesiredState": "running",
         "Status": {"State": "running"},
     }
-    return {"ID": id, "Spec": spec, "UpdateStatus": update or None}, [task] * running
+    return {
+        "ID": id,
+        "Spec": spec,
+        "ServiceStatus": {"DesiredTasks": 2},
+        "UpdateStatus": update or None,
+    }, [task] * running
 
 
 class Cluster:
@@ -44,17 +50,22 @@ class Cluster:
         if path.endswith("/deployments"):
             raise ApiError(404, "page not found")
         self.sent.append((method, path, given.get("body"), given.get("query")))
-        now = self._states[0]
+        filters = (given.get("query") or {}).get("filters") or {}
+        ids = filters.get("id") or filters.get("service")
+        now = [one for one in self._states[0] if not ids or one[0]["ID"] in ids]
         if path == "/services":
             return [service for service, _ in now]
         if path == "/tasks":
-            return [task for _, tasks in now for task in tasks]
-        if path == "/nodes":
             if len(self._states) > 1:
                 del self._states[0]
+            return [task for _, tasks in now for task in tasks]
+        if path == "/nodes":
             return [{"ID": "n", "Status": {"State": "ready"}}]
         plan = {"Steps": [], "Counts": {"create": 0}}
         return {"Parts": PARTS, "Plan": plan, "Warnings": ["too many"]}
+
+    def open(self, *_: Any, **__: Any) -> Any:
+        raise ApiError(404, "page not found")
 
     def get(self, path: str, **query: Any) -> Any:
         return self.call("GET", path, query=query)
@@ -64,7 +75,8 @@ def invoke(cluster: Cluster, patch: pytest.MonkeyPatch, *words: str, text: str =
     patch.setattr(
         Client, "call", lambda _, method, path, **given: cluster.call(method, path, **given)
     )
-    patch.setattr("cli.output.progress.stack_progress.POLL_S", 0)
+    patch.setattr("cli.output.progress.older_leader.POLL_S", 0)
+    patch.setattr(Client, "open", cluster.open)
     if words[0] in ("deploy", "plan"):
         # test_resolve_image.py tests the resolution of images
         words = (*words, "--resolve-image", "never")
@@ -73,7 +85,7 @@ def invoke(cluster: Cluster, patch: pytest.MonkeyPatch, *words: str, text: str =
 
 @pytest.fixture(autouse=True)
 def compose_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("cli.output.progress.service_progress.STABLE_S", 0)
+    monkeypatch.setattr("cli.output.progress.older_leader.STABLE_S", 0)
     (tmp_path / "compose.yaml").write_text("name: s\nservices: {web: {image: 'web:${V}'}}")
     monkeypatch.chdir(tmp_path)
 
@@ -87,9 +99,9 @@ def test_deploy_shows_the_changes_and_waits_for_the_services(
     assert said.stdout.splitlines() == [
         "~ update service s_web (Image)",
         "- remove secret s_key",
-        "s_web: 1 of 2 tasks running",
-        "s_db: 2 of 2 tasks running: converged",
-        "s_web: 2 of 2 tasks running: converged",
+        "s_w: 1 of 2 tasks running",
+        "s_w: 2 of 2 tasks running: converged",
+        "s_d: 2 of 2 tasks running: converged",
     ]
     assert said.stderr.startswith("Note: variable V is not set")
     assert said.stderr.endswith("Warning: too many\n")
@@ -104,9 +116,7 @@ def test_deploy_fails_if_an_update_is_rolled_back(monkeypatch: pytest.MonkeyPatc
     cluster = Cluster([failed, service("d", 1)])
     said = invoke(cluster, monkeypatch, "deploy", "--json", "other")
     assert isinstance(said.exception, CliError)
-    assert str(said.exception) == (
-        "s_web: service rollback completed: rollback completed; still under way: s_db"
-    )
+    assert str(said.exception) == ("s_w: rollback completed\nFor what to do, run: shoal why")
     answer = json.loads(said.stdout)
     assert (answer["Name"], answer["Error"]) == ("other", str(said.exception))
 
@@ -136,23 +146,21 @@ def test_compose_files_can_be_named_in_a_variable(monkeypatch: pytest.MonkeyPatc
 
 
 def test_deploy_stops_waiting_after_the_timeout() -> None:
-    now = iter(range(100))
     with pytest.raises(
-        DeployTimeout, match=r"after 3 s: s_w \(1 of 2 tasks running\); the deployment continues"
+        DeployTimeout,
+        match=r"after 1e-09 s: s_w \(1 of 2 tasks running\); the deployment continues",
     ):
         wait_deployed(
             Cluster([service("w", 1)]),  # type: ignore[arg-type]
-            {"w": "s_w"},
-            timeout_s=3,
+            ["w"],
+            timeout_s=1e-9,
             quiet=True,
-            clock=lambda: float(next(now)),
-            pause=lambda _: None,
         )
 
 
 def test_deploy_fails_if_a_service_is_removed_meanwhile() -> None:
-    with pytest.raises(CliError, match="s_w was removed before"):
-        wait_deployed(Cluster([]), {"w": "s_w"}, timeout_s=None, quiet=True)  # type: ignore[arg-type]
+    with pytest.raises(CliError, match="was removed before"):
+        wait_deployed(Cluster([]), ["w"], timeout_s=0, quiet=True)  # type: ignore[arg-type]
 
 
 def test_a_stack_without_services_has_no_tasks(monkeypatch: pytest.MonkeyPatch) -> None:

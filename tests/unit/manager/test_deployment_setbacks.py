@@ -4,10 +4,9 @@ import datetime as dt
 
 from msgspec.structs import replace
 
-from common.model.deployment import Step
 from common.model.task import ContainerSpec
-from manager.deployments.progress import Progress
-from manager.deployments.setbacks import Setbacks
+from manager.verdicts.progress import Progress
+from manager.verdicts.setbacks import Setbacks
 from tests.support import build
 
 
@@ -15,7 +14,7 @@ def test_an_old_task_gets_its_own_grace_period_to_make_room():
     slow = ContainerSpec(image="db", stop_grace_period=60 * 10**9)
     before = build.service("db", container_spec=slow).spec
     service = replace(build.service("db"), previous_spec=before)
-    found = [(Step(name="db"), Progress("", blocked="no room", service=service))]
+    found = [Progress("", blocked="no room", service=service)]
     start = service.created_at
     setbacks = Setbacks(start)
     assert setbacks.look(found, start + dt.timedelta(seconds=79)) is None

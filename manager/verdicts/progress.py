@@ -1,12 +1,14 @@
-"""Says how far each service of a deployment is. Does no I/O.
+"""Says whether one service runs as its spec says, in one state of the store. Does no I/O.
 
-Only tasks with the deployment's spec count, and of a job only those of its current run. So no task
-of an earlier deployment can answer for this one.
+Only tasks with the current spec count, and of a job only those of its current run. So no task of an
+earlier deployment can answer for this one.
 """
 
 import dataclasses
 import datetime as dt
 from collections.abc import Iterable, Sequence
+
+from msgspec.structs import replace
 
 from common.model.deployment import Step
 from common.model.extension_labels import STACK
@@ -14,6 +16,7 @@ from common.model.node import Availability, Node, NodeState
 from common.model.service import Service
 from common.model.task import Task, TaskSpec, TaskState
 from common.reasons import UPDATE_HELD, Reason
+from common.verdict import State
 from manager.control.chunked import by_age
 from manager.orchestrator import absent_nodes, dependencies, time_limit, update
 from manager.orchestrator.global_services import takes_new
@@ -29,20 +32,23 @@ from manager.specs import defaults, extensions, revisions
 from manager.specs.servers import is_server
 from manager.specs.task_dirty import is_dirty
 from manager.store.view import View
+from manager.verdicts import crash_loops
 from manager.volume_rules.nodes import name_of, obstacle
 
-# A task without a health check in its spec has to run for so long, as in the docker command.
+# A task without a health check has to run for so long, as in the docker command.
 STABLE = dt.timedelta(seconds=5)
+_CRASH_WATCH = dt.timedelta(seconds=30)  # a slower crash loop is not waited out
 NO_NODE = "no node is available that matches the service's constraints"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Progress:
-    """The state of one service in a deployment.
+    """The state of one service.
 
     `failure` says why the service will not get ready, and `task` is the one that shows it.
     `overtaken` says what somebody else has done with the service. `tasks` are those that count.
-    `blocked` says why a task that it needs is not even created.
+    `blocked` says why a task that it needs is not even created. `doubt` says why waiting will
+    not show whether it works. Failures before `since` do not count.
     """
 
     text: str
@@ -53,6 +59,14 @@ class Progress:
     blocked: str = ""
     service: Service | None = None
     tasks: Sequence[Task] = ()
+    doubt: str = ""
+    since: dt.datetime | None = None
+
+    @property
+    def state(self) -> State:
+        if self.failure or self.overtaken:
+            return State.FAILED
+        return State.UNVERIFIED if self.doubt else State.READY if self.is_ready else State.WAITING
 
 
 def of_step(view: View, step: Step, now: dt.datetime, *, has_ended: bool = False) -> Progress:
@@ -65,13 +79,13 @@ def of_step(view: View, step: Step, now: dt.datetime, *, has_ended: bool = False
         since = revisions.since_last_change(service) if has_ended else [revisions.present(service)]
         if all(one.number != step.revision for one in since):
             if since[0].cause == revisions.FAILED_UPDATE and step.applied_at is not None:
-                return _rolled_back(view, service, step.applied_at)
+                return of_rollback(view, service, step.applied_at)
             by = f" by {since[0].by}" if since[0].by else ""
             return Progress("changed", overtaken=f"service {step.name} was changed meanwhile{by}")
     if service is None or step.is_held:
         return Progress(f"waits for {', '.join(step.awaits)}")
     if service.spec.mode.is_job and not step.is_one_time:
-        return Progress(_of_idle_job(service), is_ready=True)
+        return Progress(of_idle_job(service), is_ready=True)
     found = of_service(view, service, now, since=step.applied_at)
     if found.is_ready or found.failure or not (cause := _absent_home(view, service)):
         return found
@@ -80,7 +94,7 @@ def of_step(view: View, step: Step, now: dt.datetime, *, has_ended: bool = False
         is_own = absent_nodes.awaited_home(view, service) is not None
         return found if is_own else dataclasses.replace(found, blocked=cause)
     # The deployment has no part in this, and a rollback would not help.
-    return dataclasses.replace(found, text=f"unchanged, but {cause}", is_ready=True)
+    return dataclasses.replace(found, text=f"unchanged, but {cause}", is_ready=True, doubt=cause)
 
 
 def _absent_home(view: View, service: Service) -> str:
@@ -97,7 +111,7 @@ def _absent_home(view: View, service: Service) -> str:
     return ""
 
 
-def _rolled_back(view: View, service: Service, since: dt.datetime) -> Progress:
+def of_rollback(view: View, service: Service, since: dt.datetime) -> Progress:
     tasks = view.find(Task, service_id=service.id)
     task = _troubled([t for t in tasks if t.created_at >= since and _is_old(view, service, t)])
     why = f": {ending(task)}" if task is not None else ""
@@ -106,7 +120,7 @@ def _rolled_back(view: View, service: Service, since: dt.datetime) -> Progress:
     )
 
 
-def _of_idle_job(service: Service) -> str:
+def of_idle_job(service: Service) -> str:
     status = service.job_status
     if status is not None and status.next_execution is not None:
         return f"scheduled: next run at {status.next_execution:%Y-%m-%dT%H:%M:%SZ}"
@@ -115,13 +129,21 @@ def _of_idle_job(service: Service) -> str:
 
 
 def of_service(
-    view: View, service: Service, now: dt.datetime, since: dt.datetime | None = None
+    view: View,
+    service: Service,
+    now: dt.datetime | None,
+    since: dt.datetime | None = None,
+    *,
+    is_restart: bool = False,
 ) -> Progress:
     """Return whether `service` runs as its spec says, or has done its job.
 
-    Tasks that were closed and replaced before `since` are history.
+    Tasks that were closed and replaced before `since` are history. Without `now`, tasks need not
+    have stayed up for a while. `is_restart`: nobody has changed the spec, so after an update that
+    was paused earlier, tasks with the old spec will do.
     """
     everything = view.find(Task, service_id=service.id)
+    loop = crash_loops.find(service, everything, now) if now is not None else None
     if since is not None:
         last = {key_of(task): task.id for task in everything}
         everything = [
@@ -133,15 +155,27 @@ def of_service(
         tasks = [task for task in everything if task.job_iteration == status.job_iteration]
         found = _of_job(view, service, tasks)
     else:
-        tasks = [task for task in everything if not _is_old(view, service, task)]
+        takes_old = is_restart and update.is_paused(service)
+        tasks = [task for task in everything if takes_old or not _is_old(view, service, task)]
         if service.spec.mode.global_ is not None:  # a drained or lost node keeps its last task
             places = _places(view, service, everything)
             tasks = [task for task in tasks if task.node_id in places]
-        found = _of_lasting(view, service, tasks, everything, now)
-    return dataclasses.replace(found, service=service, tasks=tasks)
+        judged = replace(service, update_status=None) if takes_old else service
+        found = _of_lasting(view, judged, tasks, everything, now)
+    if found.is_ready and loop is not None and now is not None:
+        text = f"its tasks keep failing: {ending(loop.tasks[-2])}"
+        is_slow = loop.ends_at - now > _CRASH_WATCH
+        found = Progress(text, is_ready=True, doubt=text) if is_slow else Progress(text)
+    return dataclasses.replace(found, service=service, tasks=tasks, since=since)
+
+
+def is_scaled_to_zero(service: Service) -> bool:
+    return service.spec.mode.name == "replicated" and not defaults.replicas(service.spec)
 
 
 def _of_job(view: View, service: Service, tasks: Sequence[Task]) -> Progress:
+    if service.run_skipped:
+        return Progress("is not run", is_ready=True)
     job = service.spec.mode.replicated_job
     total = len(_places(view, service, tasks)) if job is None else job.total_completions or 0
     done = sum(map(has_completed, tasks))
@@ -158,7 +192,7 @@ def _of_lasting(
     service: Service,
     tasks: Sequence[Task],
     everything: Sequence[Task],
-    now: dt.datetime,
+    now: dt.datetime | None,
 ) -> Progress:
     spec, status = service.spec, service.update_status
     is_global = spec.mode.global_ is not None
@@ -169,11 +203,14 @@ def _of_lasting(
     if serving > len(running):
         text = f"{len(running)} of {wanted} updated, {serving} running"
     if status is not None and update.is_paused(service):
-        since = status.started_at or now
+        since = status.started_at or service.updated_at
         task = _troubled([task for task in tasks if task.created_at >= since])
         why = ending(task) if task is not None and has_exited(task) else status.message
-        return Progress(text, failure=f"its update is paused: {why}", task=task)
+        what = "update" if status.state == "paused" else "rollback"
+        return Progress(text, failure=f"its {what} is paused: {why}", task=task)
     if status is not None and update.is_under_way(service):
+        if _is_making_room(tasks, everything):
+            return Progress(text)
         waits = update_waits(service)
         return Progress(f"{text}: {waits}" if waits else _with_trouble(text, tasks))
     ended = given_up(tasks)
@@ -187,11 +224,23 @@ def _of_lasting(
     excused = _excused(view, service, tasks) if 0 < len(running) < wanted and not is_global else 0
     if len(running) + len(ended) + excused != wanted or serving > len(running):
         return Progress(_with_trouble(text, tasks))
-    if not _has_check(service) and any(deadline(now, t.updated_at, STABLE) for t in running):
+    unchecked = () if _has_check(service) else (t for t in running if not _is_healthy(t))
+    if now is not None and any(deadline(now, task.updated_at, STABLE) for task in unchecked):
         return Progress(f"{text}; waiting {STABLE.seconds} s to see that they stay up")
     if excused:
         return Progress(f"{text}, {excused} waiting for a node that is away", is_ready=True)
     return Progress(f"{text}, {len(ended)} completed" if ended else f"{text}: converged", True)
+
+
+def _is_making_room(tasks: Sequence[Task], everything: Sequence[Task]) -> bool:
+    """Whether a new task lacks a node only until the old one of its slot has stopped."""
+    old = {key_of(task): task for task in everything if task.status.state is TaskState.RUNNING}
+    return any(
+        task.status.reason in (Reason.NO_ROOM, Reason.PREDECESSOR_STOPPING)
+        and (task.desired_state is TaskState.READY or not is_active(old[key_of(task)]))
+        for task in filter(is_active, tasks)
+        if task.status.state is TaskState.PENDING and key_of(task) in old
+    )
 
 
 def _excused(view: View, service: Service, tasks: Sequence[Task]) -> int:
@@ -269,8 +318,9 @@ def is_failure(service: Service, ended: Task) -> bool:
 
 def _may_give_up(task: Task) -> bool:
     rules = defaults.restart_rules(task.spec)
+    is_job = task.job_iteration is not None  # with a schedule, its attempts are limited by default
     is_end = rules.condition == "on-failure" and task.status.state is TaskState.COMPLETE
-    return rules.condition == "none" or bool(rules.max_attempts) or is_end
+    return rules.condition == "none" or bool(rules.max_attempts) or is_end or is_job
 
 
 def ending(task: Task) -> str:
@@ -294,10 +344,15 @@ def _is_old(view: View, service: Service, task: Task) -> bool:
 
 
 def _runs(view: View, task: Task) -> bool:
-    if not task.status.state is task.desired_state is TaskState.RUNNING:
+    if not (task.status.is_up and task.desired_state is TaskState.RUNNING):
         return False
     node = view.get(Node, task.node_id)
     return node is not None and node.status.state is NodeState.READY
+
+
+def _is_healthy(task: Task) -> bool:
+    """Whether its node has seen a health check pass, which may be that of the image."""
+    return task.status.reason is Reason.HEALTHY
 
 
 def _has_check(service: Service) -> bool:

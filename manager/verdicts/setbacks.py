@@ -1,25 +1,26 @@
 """Decides when it is useless to wait for tasks that keep failing or cannot start. Does no I/O.
 
-The cluster never gives up on them, unless the restart policy says so. But a deployment has to end.
+The cluster never gives up on them, unless the restart policy says so. But a wait has to end.
 Failures are counted in the leader's memory, because the store keeps only a few old tasks. A new
 leader counts again, which can only delay the outcome.
 """
 
 import datetime as dt
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from common import patience
-from common.model.deployment import Step
 from common.model.service import Service
 from common.model.task import Task, TaskState
-from common.patience import Activity
-from common.reasons import UPDATE_HELD, Reason
-from manager.deployments.progress import NO_NODE, Progress, ending, update_waits
+from common.reasons import START_OVERDUE, UPDATE_HELD, Reason
 from manager.orchestrator import update
 from manager.orchestrator.reconcile_state import Key, has_exited, is_active, key_of
 from manager.specs import defaults
 from manager.specs.cluster_volumes import mounts
+from manager.verdicts import patience
+from manager.verdicts.patience import Activity
+from manager.verdicts.progress import NO_NODE, Progress, ending, update_waits
+
+_TROUBLE = dt.timedelta(seconds=2)  # new tasks are often blocked for a moment
 
 Place = tuple[str, Key]  # id of a service, and one of its slots
 
@@ -32,28 +33,41 @@ class Failure(NamedTuple):
 
 
 class Setbacks:
-    """Follows the services of one deployment through repeated calls of `look`."""
+    """Follows the services of one change through repeated calls of `look`.
 
-    def __init__(self, now: dt.datetime) -> None:
+    `has_dependencies`: these include the services that they wait for. Otherwise such a wait has no
+    limit, because nothing is known about its progress.
+    """
+
+    def __init__(self, now: dt.datetime, *, has_dependencies: bool = True) -> None:
+        self._has_dependencies = has_dependencies
         # The ids of the failed tasks of each slot, and when the first one was seen
         self._failures: dict[Place, tuple[set[str], dt.datetime]] = {}
         self._starting_at = self._pulling_at = now  # when a task last did this
         self._moved_at = now  # when waiting last seemed worthwhile
 
-    def look(self, found: Sequence[tuple[Step, Progress]], now: dt.datetime) -> Failure | None:
+    def attempts(self, found: Progress) -> int:
+        """Return the highest number of failures in one slot of a service."""
+        slots = (self._failures.get((task.service_id, key_of(task))) for task in found.tasks)
+        return max((len(slot[0]) for slot in slots if slot), default=0)
+
+    def is_troubled(self, now: dt.datetime) -> bool:
+        return bool(self._failures) or now - self._moved_at >= _TROUBLE
+
+    def look(self, found: Iterable[Progress], now: dt.datetime) -> Failure | None:
         """Take note of the tasks. Return a failure if waiting is useless."""
-        left = [(step, one, one.service) for step, one in found if one.service and not one.is_ready]
+        left = [(one, one.service) for one in found if one.service and not one.is_ready]
         failed = [
             (service, task)
-            for step, one, service in left
-            for task in self._new_failures(step, service, one.tasks, now)
+            for one, service in left
+            for task in self._new_failures(one.since or now, service, one.tasks, now)
         ]
         states = [
             (activity, reason, service)
-            for _, one, service in left
+            for one, service in left
             for activity, reason in self._states(service, one.tasks)
         ]
-        states += [(Activity.BLOCKED, one.blocked, of) for _, one, of in left if one.blocked]
+        states += [(Activity.BLOCKED, one.blocked, of) for one, of in left if one.blocked]
         if not states:
             self._moved_at = now
             return None
@@ -66,7 +80,7 @@ class Setbacks:
             if count := self._attempts_in_vain(crashing, task, now):
                 text = f"{crashing.spec.name}: a task failed {count} times: {ending(task)}"
                 return Failure(text, task)
-        if not reason:
+        if not reason or (activity is Activity.IDLE and not self._has_dependencies):
             self._moved_at = now
         specs = service.spec, service.previous_spec or service.spec
         stop_time = max(defaults.stop_time(spec.task_template) for spec in specs)
@@ -76,14 +90,14 @@ class Setbacks:
         return Failure(f"{service.spec.name}: a task could not start for {limit:g} s: {reason}")
 
     def _new_failures(
-        self, step: Step, service: Service, tasks: Sequence[Task], now: dt.datetime
+        self, since: dt.datetime, service: Service, tasks: Sequence[Task], now: dt.datetime
     ) -> Iterator[Task]:
         # A task of a service that exits with 0 is restarted like any other.
         condition = defaults.restart_rules(service.spec.task_template).condition
         must_run = not service.spec.mode.is_job and condition == "any"
         for task in tasks:
             is_bad = has_exited(task) and (must_run or task.status.state is not TaskState.COMPLETE)
-            if is_bad and task.updated_at >= (step.applied_at or now):
+            if is_bad and task.updated_at >= since:
                 seen, _ = self._failures.setdefault((service.id, key_of(task)), (set(), now))
                 if task.id not in seen:
                     seen.add(task.id)
@@ -119,13 +133,15 @@ class Setbacks:
             yield Activity.BLOCKED, NO_NODE
         for task in filter(is_active, tasks):
             state, reason = task.status.state, task.status.err
-            if state is TaskState.COMPLETE or (state is TaskState.RUNNING and not mode.is_job):
+            if state is TaskState.COMPLETE or (task.status.is_up and not mode.is_job):
                 continue
             if not state.has_node and reason:
                 yield patience.of_waiting(
                     task.status.reason, reason, has_cluster_volume=bool(mounts(task.spec))
                 )
-            elif task.status.reason is Reason.NOT_LISTENING:
+            elif task.status.reason in START_OVERDUE or (
+                reason and task.status.reason is Reason.RESTARTING
+            ):
                 yield Activity.BLOCKED, reason
             elif reason or (service.id, key_of(task)) in self._failures:
                 yield Activity.TRYING, ""

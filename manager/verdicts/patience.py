@@ -1,7 +1,4 @@
-"""How long to wait for tasks that keep failing or cannot start.
-
-The leader follows these rules for deployments, and the command for changes of single services.
-"""
+"""How long to wait for tasks that keep failing or cannot start."""
 
 import enum
 

@@ -1,0 +1,1 @@
+"""Decides whether services run. Commands, deployments, restores and the diagnosis all ask here."""

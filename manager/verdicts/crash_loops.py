@@ -1,0 +1,48 @@
+"""Finds slots whose tasks keep crashing, although one runs now."""
+
+import datetime as dt
+from collections.abc import Sequence
+from itertools import pairwise
+from typing import NamedTuple
+
+from common.model.service import Service
+from common.model.task import Task, TaskState
+from manager.orchestrator.reconcile_state import TaskPlan, has_exited
+from manager.specs.servers import is_server
+
+CRASHES = 3  # so many in a row, in one slot and within `WINDOW`, are a crash loop
+WINDOW = dt.timedelta(hours=1)
+
+
+class CrashLoop(NamedTuple):
+    tasks: Sequence[Task]  # the last one runs
+    ends_at: dt.datetime  # when it has run twice as long as the others
+
+
+def find(service: Service, tasks: Sequence[Task], now: dt.datetime) -> CrashLoop | None:
+    if service.spec.mode.is_job or sum(map(has_exited, tasks)) < CRASHES:
+        return None
+    for slot in TaskPlan(tasks).slots().values():
+        recent = slot.tasks[-CRASHES - 1 :]
+        if len(recent) > CRASHES and _have_crashed(service, recent):
+            # The first one may have run for weeks. A task's end is its successor's creation, which
+            # is measured by the leader's clock.
+            longest = max(after.created_at - _start(task) for task, after in pairwise(recent[1:]))
+            if now < (ends_at := _start(recent[-1]) + 2 * longest):
+                return CrashLoop(recent, ends_at)
+    return None
+
+
+def _have_crashed(service: Service, tasks: Sequence[Task]) -> bool:
+    """Whether the last of `tasks` runs, and all others have crashed not long before."""
+    *earlier, last = tasks
+    crashes = (TaskState.FAILED, TaskState.COMPLETE) if is_server(service) else (TaskState.FAILED,)
+    return (
+        last.status.state is last.desired_state is TaskState.RUNNING
+        and all(task.status.state in crashes and task.spec == last.spec for task in earlier)
+        and last.created_at - tasks[1].created_at < WINDOW
+    )
+
+
+def _start(task: Task) -> dt.datetime:
+    return task.start_after or task.created_at

@@ -1,0 +1,208 @@
+"""Asks the judge as service commands and moves do, with the real API and orchestrator."""
+
+import asyncio
+import random
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+
+from common.ids import Ids
+from common.model.node import Availability, Node
+from common.model.service import GlobalJob, ServiceMode, UpdateConfig
+from common.model.task import PortConfig, RestartPolicy, Task, TaskState, TaskStatus
+from common.reasons import Reason
+from common.verdict import State, Verdict
+from manager.allocator.allocator import Allocator
+from manager.dispatcher import status_updates
+from manager.dispatcher.assignments.endpoint_entries import serving
+from manager.local_volumes.prepared import Progress
+from manager.local_volumes.startup import Startup
+from manager.scheduler.scheduler import Scheduler
+from manager.verdicts import progress
+from manager.verdicts.service_changes import reports
+from tests.support import build
+from tests.support.fake_agents import FakeAgents, Leader, running
+from tests.support.memory_proposer import LoopClock, memory_store
+from tests.unit.manager.api.conftest import World
+
+PORT = PortConfig(target_port=80, published_port=8080, publish_mode="host")
+ON_FAILURE = RestartPolicy(condition="on-failure")
+JOB = replace(build.service().spec, mode=ServiceMode(global_job=GlobalJob()))
+
+
+class Cluster(World):
+    def __init__(self):
+        super().__init__(memory_store())
+        self.agents = FakeAgents(self.store)
+        self.agents.full = True
+        self.agents.fails = {
+            "crash": TaskState.FAILED,
+            "missing": TaskState.REJECTED,
+            "exit": TaskState.COMPLETE,
+        }
+        self.lifetime_s = None
+
+    async def create(self, name="web", **spec):
+        await self.services.create(build.service(name, **spec).spec)
+
+    async def change(self, **spec):
+        web = self.services.get("web")
+        await self.services.update(web.id, web.version.index, build.service(**spec).spec)
+
+    async def verdict(self, names=("web",), routes=None, **flags):
+        services = [self.services.get(name) for name in names]
+        async with asyncio.timeout(120):
+            return [
+                one async for one in reports(self.store, LoopClock(), routes, services, **flags)
+            ][-1]
+
+    async def report(self, state, **more):
+        for task in running(self.store.view().find(Task)):
+            status = TaskStatus(state=state, timestamp=LoopClock().now(), **more)
+            news = {task.id: status}, {task.id: task.node_id}
+            await self.store.update(lambda tx, news=news: status_updates.write(tx, *news))
+
+    async def crash_tasks(self):
+        while True:
+            await asyncio.sleep(self.lifetime_s or 1)
+            if self.lifetime_s:
+                await self.report(TaskState.FAILED, err="exit 1")
+
+    def state(self):
+        return progress.of_service(
+            self.store.view(), self.services.get("web"), LoopClock().now()
+        ).state
+
+
+@pytest.fixture
+async def cluster():
+    found = Cluster()
+    await found.put(build.cluster(), build.node("n1"), build.node("n2"))
+    leader = Leader(found.store, Ids(random.Random(2)), lambda: [Allocator(), Scheduler()])
+    leader.start()
+    async with asyncio.TaskGroup() as group:
+        tasks = [group.create_task(found.agents.run()), group.create_task(found.crash_tasks())]
+        yield found
+        for task in tasks:
+            task.cancel()
+    await leader.kill()
+    await found.store.close()
+
+
+@pytest.mark.parametrize("is_global", [False, True])
+@pytest.mark.parametrize(
+    ("spec", "reason"),
+    [
+        ({}, ""),
+        ({"image": "exit", "restart": ON_FAILURE}, ""),
+        ({"image": "exit", "restart": ON_FAILURE, "ports": [PORT]}, "has to keep running"),
+        ({"image": "exit"}, "has to keep running"),
+        ({"image": "crash"}, "a task failed 5 times"),
+        ({"image": "missing"}, "a task failed 3 times"),
+        ({"image": "crash", "restart": RestartPolicy(condition="none")}, "will not be restarted"),
+        ({"constraints": ["node.labels.a==b"]}, "could not start for 30 s"),
+    ],
+)
+async def test_a_new_service(cluster, is_global, spec, reason):
+    await cluster.create(global_=is_global, **spec)
+    report = await cluster.verdict()
+    assert report.verdict == ("failed" if reason else "ready")
+    assert reason in report.reason
+
+
+@pytest.mark.parametrize("action", ["pause", "rollback", "continue"])
+async def test_a_failed_update_names_its_task(cluster, action):
+    await cluster.create()
+    await cluster.verdict()
+    await cluster.change(image="crash", update=UpdateConfig(failure_action=action))
+    report = await cluster.verdict()
+    assert report.verdict == "failed"
+    assert cluster.store.view().get(Task, report.failed_task).spec.container_spec.image == "crash"
+    if action == "rollback":
+        assert (await cluster.verdict(rollback=True)).verdict == "ready"
+
+
+@pytest.mark.parametrize("state", [State.READY, State.FAILED, State.UNVERIFIED])
+async def test_routes_have_the_last_word(cluster, state):
+    await cluster.create()
+    forgotten = []
+    routes = SimpleNamespace(verdict=lambda *_: Verdict(state), forget=forgotten.append)
+    assert ((await cluster.verdict(routes=routes)).verdict, len(forgotten)) == (state, 1)
+
+
+async def test_scaling_to_zero_waits_until_the_tasks_have_stopped(cluster):
+    await cluster.create()
+    await cluster.verdict()
+    cluster.agents.stops_s = 8
+    await cluster.change(replicas=0)
+    assert (await cluster.verdict()).verdict == "ready"
+    assert all(task.status.state.has_ended for task in cluster.store.view().all(Task))
+
+
+async def test_a_dependency_is_awaited_without_a_limit_unless_it_is_judged_too(cluster):
+    await cluster.create("db", image="crash")
+    await cluster.create(labels={"shoal.depends_on": "db:healthy"})
+    assert (await cluster.verdict(["web", "db"])).reason.startswith("db: a task failed")
+    with pytest.raises(TimeoutError):
+        await cluster.verdict()
+
+
+async def test_an_app_may_crash_while_its_database_starts(cluster):
+    cluster.agents.starts_s = 45
+    await cluster.create("db")
+    await asyncio.sleep(1)
+    cluster.agents.starts_s = 0.1
+    await cluster.create(image="crash")
+    asyncio.get_running_loop().call_later(50, cluster.agents.fails.clear)
+    assert (await cluster.verdict(["web", "db"])).verdict == "ready"
+
+
+async def test_a_global_job_fails_if_a_node_is_drained_in_the_middle(cluster):
+    await cluster.services.create(JOB)
+    await asyncio.sleep(0.5)
+    node = cluster.store.view().get(Node, "n2")
+    await cluster.put(replace(node, spec=replace(node.spec, availability=Availability.DRAIN)))
+    assert "has not completed on 1 node" in (await cluster.verdict()).reason
+
+
+async def test_a_scheduled_job_is_awaited_only_if_its_run_is_forced(cluster):
+    spec = replace(
+        JOB, labels={"shoal.schedule": "0 3 * * *"}, task_template=build.task_spec("crash")
+    )
+    await cluster.services.create(spec)
+    assert (await cluster.verdict()).verdict == "ready"
+    job = cluster.services.get("web")
+    forced = replace(spec, task_template=replace(spec.task_template, force_update=1))
+    await cluster.services.update(job.id, job.version.index, forced)
+    assert (await cluster.verdict(forced=True)).verdict == "failed"
+
+
+async def test_a_slow_crash_loop_is_unverified(cluster):
+    cluster.lifetime_s = 60
+    await cluster.create()
+    await asyncio.sleep(200)
+    assert (await cluster.verdict()).verdict == "unverified"
+
+
+async def test_a_task_that_its_node_restarts_counts_only_when_it_is_healthy_again(cluster):
+    await cluster.create()
+    await cluster.verdict()
+    await cluster.report(TaskState.STARTING)
+    await asyncio.sleep(60)
+    [task] = cluster.store.view().all(Task)
+    assert (cluster.state(), serving(task)) == ("waiting", False)
+    await cluster.report(TaskState.RUNNING, reason_code=Reason.HEALTHY.value)
+    assert cluster.state() == "ready"
+
+
+@pytest.mark.parametrize("lifetime_s", [None, 2])
+async def test_a_move_fails_if_tasks_crash_just_after_their_start(cluster, lifetime_s):
+    async def moved():
+        yield Progress(is_done=True)
+
+    cluster.lifetime_s = lifetime_s
+    await cluster.create()
+    startup = Startup(cluster.store, LoopClock(), None)
+    [last] = [one async for one in startup.until_running(moved(), "move", ["web"])]
+    assert "is done, but web: a task failed" in last.error if lifetime_s else last.is_done

@@ -1,0 +1,47 @@
+"""Checks that the diagnosis has no error for a service that the judge calls ready."""
+
+import pytest
+
+from common.model.node import Node, NodeState
+from common.model.service import Service
+from common.model.task import Task
+from common.verdict import State
+from manager.api.services import status_of
+from manager.diagnosis.problems import service_problems
+from manager.diagnosis.survey import Survey
+from manager.store.store import Store, View
+from manager.verdicts import progress
+
+SAMPLE = 50  # after every so many log entries, the judge is asked although nobody waits
+
+
+def errors_of(view: View, service: Service) -> list[str]:
+    down = {node.id for node in view.all(Node) if node.status.state is NodeState.DOWN}
+    tasks = view.find(Task, service_id=service.id)
+    found = service_problems(Survey(view), service, tasks, status_of(service, tasks, down), [])
+    return [f"{one.name}: {one.text} {one.reasons}" for one in found if one.severity == "error"]
+
+
+def record_false_successes(patch: pytest.MonkeyPatch) -> list[str]:
+    """Return a list that collects them. An exception would only look like a crashed manager."""
+    found: list[str] = []
+    of_service, apply = progress.of_service, Store.apply
+
+    def judge(view, service, now, *more, **named):
+        result = of_service(view, service, now, *more, **named)
+        # Without a time, it is the diagnosis that asks.
+        if now is not None and result.state is State.READY:
+            found.extend(errors_of(view, service))
+        return result
+
+    def apply_and_judge(store, index, data):
+        apply(store, index, data)
+        if index % SAMPLE == 0:
+            view = store.view()
+            for service in view.all(Service):
+                if progress.of_service(view, service, None).state is State.READY:
+                    found.extend(errors_of(view, service))
+
+    patch.setattr(progress, "of_service", judge)
+    patch.setattr(Store, "apply", apply_and_judge)
+    return found
