@@ -97,3 +97,14 @@ async def test_a_mount_keeps_the_restrictions_of_its_source(
         found = dict(line.split() for line in lines)
         assert [flag for flag in flags if flag not in found[f"/{flag}"].split(",")] == []
         assert found["/noexec"].startswith(mode)
+
+
+@pytest.mark.parametrize("runtime", ["shoal", *OTHERS])
+async def test_a_user_is_looked_up_in_a_mounted_passwd(tmp_path: Path, runtime: str) -> None:
+    etc = tmp_path / "etc"
+    etc.mkdir()
+    (etc / "passwd").write_text("app:x:4321:4322::/:/bin/sh\n")
+    async with engine_node(tmp_path) as node:
+        for bind in (f"{etc}/passwd:/etc/passwd:ro", f"{etc}:/etc"):
+            host = HostConfig(runtime=runtime, binds=(bind,))
+            assert await inside(node, "id -u; id -g", host, user="app") == "4321\n4322\n"

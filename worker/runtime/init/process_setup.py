@@ -76,6 +76,21 @@ def account_in(process: Process, root: str = "/") -> user_lookup.Account:
     )
 
 
+def account_before_mounts(plan: Plan) -> user_lookup.Account:
+    """Like `account_in`, for a root on which another runtime has yet to make the bind mounts."""
+
+    def read(path: str) -> str:
+        for mount in reversed(plan.mounts):
+            if mount.kind == "bind" and f"{path}/".startswith(f"{mount.target}/"):
+                if inside := mount.subpath + path.removeprefix(mount.target):
+                    return _read_inside(inside, mount.source)
+                return _read_inside(mount.source, "/")
+        return _read_inside(path, plan.root)
+
+    who = plan.process.identity
+    return user_lookup.resolve(who.user, who.groups, read("/etc/passwd"), read("/etc/group"))
+
+
 def keeps_capabilities(process: Process, init: bool) -> bool:
     """Whether a user other than root has the container's capabilities until the exec, as with runc.
 

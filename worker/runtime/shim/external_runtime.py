@@ -401,7 +401,7 @@ def _execute_runtime(
     with contextlib.suppress(OSError):
         sc.unmount("/sys/fs/cgroup/unified", sc.MNT_DETACH)
     mounts.prepare_root(steps)
-    account = process_setup.account_in(steps.process, steps.root)
+    account = process_setup.account_before_mounts(steps)
     with open(f"{directory}/config.json") as file:
         config = configuration(
             json.load(file), account, process_setup.available_names(), open_files
