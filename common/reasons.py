@@ -80,7 +80,7 @@ class Reason(enum.StrEnum):
     CDN_CANNOT_CONNECT = enum.auto()
     RATE_LIMITED = enum.auto()
 
-    # Errors of the API
+    # Errors of requests
     NO_LEADER = enum.auto()
     UNKNOWN_ROUTE = enum.auto()  # to the daemon, or to the leader to which it forwards
     OUT_OF_SEQUENCE = enum.auto()
@@ -97,6 +97,15 @@ UPDATE_HELD = (*DEPENDENCIES, Reason.BACKUP_HOOK, Reason.VOLUME_MOVING)
 START_OVERDUE = (Reason.NOT_LISTENING, Reason.BAD_RESPONSE)
 RUN_STOPPED = (Reason.TIME_LIMIT, Reason.INTERRUPTED)
 NO_SUITABLE_NODE = (Reason.NO_ROOM, Reason.CROWDED_OUT, Reason.NODES_UNFIT, Reason.NO_NEIGHBOR)
+# The API sends only these. Another code could tell a hidden object from a missing one.
+API_ERRORS = (
+    Reason.NO_LEADER,
+    Reason.UNKNOWN_ROUTE,
+    Reason.OUT_OF_SEQUENCE,
+    Reason.ALREADY_MEMBER,
+    Reason.PEER_TIMEOUT,
+    Reason.LOGIN_REQUIRED,
+)
 
 _BY_CODE = {reason.value: reason for reason in Reason}
 

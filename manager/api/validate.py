@@ -142,6 +142,7 @@ def container(spec: ContainerSpec) -> None:
         except Invalid as error:
             if text not in spec.env:
                 raise
+            # matches text: only so as not to say it twice
             hint = "" if _BRACES in str(error) else f"; for the text {{{{, write {_BRACES}"
             raise Invalid(f"variable {text.partition('=')[0][:80]}: {error}{hint}") from error
     files(spec)

@@ -173,7 +173,7 @@ def error_response(message: str, status: int, reason: Reason = Reason.OTHER) -> 
     return web.Response(
         body=msgspec.json.encode({"message": readable(message)}),
         status=status,
-        headers={reasons.HEADER: reason.value},
+        headers={reasons.HEADER: str(reason if reason in reasons.API_ERRORS else Reason.OTHER)},
         content_type="application/json",
     )
 

@@ -9,6 +9,7 @@ from common.docker.image_reference import is_shared
 from common.errors import Forbidden, Hidden, ShoalError
 from common.model.access import UnprovenImages
 from common.model.image import RegistryAuth
+from common.reasons import Reason
 from node.api.cluster.on_leader import require_manager
 from node.api.server import params
 from node.api.server.backend import Backend
@@ -35,7 +36,9 @@ async def proven(
             # A login that only the service has may be an admin's.
             await daemon.images.resolve(claim.image, claim.auth if claim.auth in sent else None)
         except ShoalError as error:
-            raise Forbidden(f"{UnprovenImages(unproven.caller, [claim])}: {error}") from error
+            raise Forbidden(
+                f"{UnprovenImages(unproven.caller, [claim])}: {error}", reason=Reason.LOGIN_REQUIRED
+            ) from error
     return tuple(claim.image for claim in unproven.claims)
 
 
