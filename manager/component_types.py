@@ -33,7 +33,6 @@ class Term(msgspec.Struct, frozen=True):
     routes: Any = None  # its `count_requests` needs the manager's connections to nodes
     backups: Any = None
     plans: Any = None
-    repository_restores: Any = None
 
 
 class Parts(Protocol):

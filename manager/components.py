@@ -16,7 +16,6 @@ from manager.api.api import Api
 from manager.api.manager_status import managers_of
 from manager.backups.plans import Plans
 from manager.backups.recovery_hold import HeldDuringRecovery
-from manager.backups.restores import RepositoryRestores
 from manager.backups.runner import Backups
 from manager.ca import certificates
 from manager.ca.join_tokens import new_token
@@ -47,11 +46,11 @@ from manager.orchestrator.rebalance import Rebalancer
 from manager.orchestrator.volume_enforcer import VolumeEnforcer
 from manager.raft.keyring import new_unlock_key
 from manager.raft.node import RaftNode
+from manager.restores.front import Restores
 from manager.scheduler.scheduler import Scheduler
 from manager.store.store import Store
 from manager.volume_backups.backup_jobs import BackupJobs
 from manager.volume_backups.before_commands import BeforeCommands
-from manager.volume_backups.restores import Restores
 from manager.volumes.csi_controller import CSIController
 from manager.volumes.provisioner import Provisioner
 
@@ -150,7 +149,12 @@ class ManagerParts:
             Issuer(store=self._store, clock=self._clock, authority=self._authority, probe=probe),
         ]
         restores = Restores(
-            store=self._store, moves=moves, clock=self._clock, ids=self._ids, logs=dispatcher.logs
+            store=self._store,
+            moves=moves,
+            repository=backups.repository,
+            clock=self._clock,
+            ids=self._ids,
+            logs=dispatcher.logs,
         )
         returns = Returns(store=self._store, moves=moves, ids=self._ids)
         notifier = Notifier(
@@ -171,5 +175,4 @@ class ManagerParts:
             routes=route_checks,
             backups=backups,
             plans=Plans(store=self._store, asks=asks, ids=self._ids, own_id=own_id),
-            repository_restores=RepositoryRestores(self._store, restores, backups.repository),
         )

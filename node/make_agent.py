@@ -13,6 +13,7 @@ from common.csi.client import CSIPlugins
 from common.model.node import NodeDescription, TLSInfo
 from common.model.routes import NETWORK_ID
 from common.model.task import Task
+from common.protocol.exec import BackupDownload
 from common.protocol.layer_peers import ImagePeer
 from common.protocol.local_volumes import ImagePull
 from node.host.node_description import describe
@@ -22,6 +23,7 @@ from node.membership.serving import layer_route, volume_route
 from node.worker import Worker
 from worker.agent.agent import Agent, Handlers, Host
 from worker.agent.api_sockets import ApiSockets
+from worker.agent.exec_runner import Process
 from worker.agent.executor import EngineExecutor, has_path
 from worker.agent.image_peers import ImagePeerDirectory
 from worker.agent.task_images import TaskImages
@@ -69,6 +71,7 @@ def make_agent(
         project_directory=worker.agent_directory / "project",
         archive=worker.log_archive,
         is_backend=worker.networks.is_backend,
+        download=partial(_download_backup, worker, config),
     )
     description.task_warnings = executor.warnings
     task_db, boot_id = worker.agent_directory / "journal.db", worker.boot_id
@@ -116,6 +119,16 @@ class _Description(msgspec.Struct):
             tunnel_key=worker.networks.tunnel_key,
             csi_info=self.volumes.info,
         )
+
+
+def _download_backup(worker: Worker, config: DaemonConfig, wanted: BackupDownload) -> Process:
+    # Imported here, because only clusters with backups need it.
+    from worker.agent.exec_transfers import TransferProcess
+    from worker.backups.downloads import download
+    from worker.backups.restic_container import ResticHost
+
+    host = ResticHost(worker.engine, worker.images, config)
+    return TransferProcess(lambda _: download(host, wanted))
 
 
 def _handlers(

@@ -11,6 +11,8 @@
 
 import msgspec
 
+from common.model.backups import Repository, Snapshot
+
 CREDIT = 16  # number of output messages that may be sent before the first ExecCredit
 INPUT_CREDIT = 16  # number of input messages that may be sent before the first ExecInputAck
 PIECE = 32 * 1024  # maximum number of bytes in one message
@@ -40,6 +42,14 @@ class Tunnel(msgspec.Struct, frozen=True, tag="tunnel"):
     port: int
 
 
+class BackupDownload(msgspec.Struct, frozen=True, tag="backup-download"):
+    """The output is a tar of `path` in a snapshot. The request names no task."""
+
+    repository: Repository
+    snapshot: Snapshot
+    path: str
+
+
 Transfer = Download | Upload | Tunnel
 
 
@@ -61,7 +71,8 @@ class ExecRequest(msgspec.Struct, frozen=True, kw_only=True, tag="exec"):
     detach: bool = False
     privileged: bool = False
     size: tuple[int, int] | None = None  # rows and columns of the terminal
-    transfer: Transfer | None = None  # what the agent does itself, instead of a command
+    # What the agent does itself, instead of a command
+    transfer: Transfer | BackupDownload | None = None
 
     @property
     def piece(self) -> int:

@@ -28,6 +28,7 @@ from manager.local_volumes.change_log import ChangeLog, replay
 from manager.local_volumes.changes import COPYING, PLACING, SETTING_ASIDE, Change
 from manager.local_volumes.closing_notes import about_failed
 from manager.local_volumes.completion import Completion, Stranded, completion_of
+from manager.local_volumes.joint_changes import joint_id, merge
 from manager.local_volumes.move_checks import directory_notes, job_notes
 from manager.local_volumes.node_disks import NodeDisks
 from manager.local_volumes.prepared import Prepared, Progress
@@ -54,12 +55,6 @@ class _Run:
         self.cancelled = asyncio.Event()
         self.can_be_cancelled = prepared.work is not None
 
-    def cancel(self) -> bool:
-        """Have the change given up. Return False if it is too late for that."""
-        if self.can_be_cancelled:
-            self.cancelled.set()
-        return self.can_be_cancelled
-
 
 class ChangeRunner:
     """Runs changes of volumes while this manager leads, also those that earlier leaders began."""
@@ -77,29 +72,31 @@ class ChangeRunner:
     # For clients
 
     async def carry_out(
-        self, prepared: Prepared, *, background: bool = False
+        self, *parts: Prepared, background: bool = False
     ) -> AsyncGenerator[Progress, None]:
         """Start a change, and yield its progress. The last report has the error, if there is one.
 
         Without `background`, closing the iterator cancels the change, if it is not too late.
         """
         try:
-            run = self._start(prepared)
+            run, *_ = [self._start(prepared) for prepared in parts]
         except Unavailable as error:
             yield Progress(error=describe(error))
             return
         try:
-            async with contextlib.aclosing(self._reports(run)) as reports:
+            async with contextlib.aclosing(self._reports(run.prepared.change.id)) as reports:
                 async for progress in reports:
                     yield progress
         finally:
             if not background:
-                run.cancel()
+                self._cancel_parts(run)
 
     def repeated(self, command: str) -> AsyncGenerator[Progress, None] | None:
         """Return the progress of the change that `command` has started, if that still runs."""
         found = (run for run in self._runs.values() if run.prepared.command == command)
-        return next((self._reports(run) for run in found if not run.log.end), None)
+        return next(
+            (self._reports(run.prepared.change.id) for run in found if not run.log.end), None
+        )
 
     def follow(self, name: str) -> AsyncGenerator[Progress, None]:
         """Return the progress of the running or last change of a volume or service.
@@ -107,14 +104,31 @@ class ChangeRunner:
         Raises NotFound.
         """
         if run := self._find(name):
-            return self._reports(run)
-        outcome = self._outcome(name)
-        return self._startup.until_running(replay(outcome), outcome.title, outcome.services)
+            return self._reports(run.prepared.change.id)
+        return self._reports(self._outcome(name).id)
 
-    def _reports(self, run: _Run) -> AsyncGenerator[Progress, None]:
-        prepared = run.prepared
-        names = [user.spec.name for user in prepared.users]
-        return self._startup.until_running(run.log.follow(), prepared.title, names, prepared.change)
+    def _parts(self, id: str) -> tuple[list[_Run], list[VolumeOutcome]]:
+        """Return the running and the ended changes of the command that has started `id`."""
+        runs = [run for key, run in self._runs.items() if joint_id(key) == joint_id(id)]
+        ended = (one for one in self._store.view().all(VolumeOutcome) if one.id not in self._runs)
+        return runs, [one for one in ended if joint_id(one.id) == joint_id(id)]
+
+    def _reports(self, id: str) -> AsyncGenerator[Progress, None]:
+        runs, ended = self._parts(id)
+        reports = merge([*map(replay, ended), *(run.log.follow() for run in runs)])
+        titles = [*(one.title for one in ended), *(run.prepared.title for run in runs)]
+        names = [user.spec.name for run in runs for user in run.prepared.users]
+        names += (name for one in ended for name in one.services)
+        change = runs[0].prepared.change if runs and len(titles) == 1 else None
+        return self._startup.until_running(reports, " with the ".join(titles), names, change)
+
+    def _cancel_parts(self, run: _Run) -> bool:
+        """Have all parts of a change given up. Return False if it is too late for one."""
+        runs, ended = self._parts(run.prepared.change.id)
+        is_early = all(one.can_be_cancelled for one in runs) and all(one.error for one in ended)
+        for one in runs if is_early else ():
+            one.cancelled.set()
+        return is_early
 
     async def cancel(self, name: str, id: str = "") -> str:
         """Give up the change of a volume or service, or acknowledge that it has failed.
@@ -123,7 +137,7 @@ class ChangeRunner:
         NotFound, and Conflict if it is too late.
         """
         if run := self._find(name, id):
-            if not run.cancel():
+            if not self._cancel_parts(run):
                 raise Conflict(
                     f"it is too late to cancel the {run.prepared.title}, and the cluster finishes "
                     f"it; see: shoal volume wait {name}"
@@ -132,9 +146,10 @@ class ChangeRunner:
 
         def acknowledge(tx: Tx) -> str:
             found = self._outcome(name, id, tx)
-            if not found.error:
+            if not (failed := [one for one in self._parts(found.id)[1] if one.error]):
                 raise Conflict(f"the {found.title} is done; see: shoal volume wait {name}")
-            tx.put(replace(found, is_acknowledged=True))
+            for one in failed:
+                tx.put(replace(self._outcome(name, one.id, tx), is_acknowledged=True))
             return f"the {found.title} has failed; `shoal why` does not report that any more"
 
         return await self._store.update(acknowledge)
@@ -143,12 +158,14 @@ class ChangeRunner:
         for service in self._store.view().find(Service):  # in case this leader has only just begun
             self._adopt(service)
         if id:
-            return self._runs.get(id)
+            return next(iter(self._parts(id)[0]), None)
         for run in self._runs.values():
             users = (user.spec.name for user in run.prepared.users)
             if name in (*run.prepared.change.names, *users):
                 return run
-        return None
+        members = outcomes.members(self._store.view(), name)
+        runs = self._runs.values()
+        return next((r for r in runs for one in r.prepared.users if one.spec.name in members), None)
 
     def _outcome(self, name: str, id: str = "", view: View | None = None) -> VolumeOutcome:
         view = view or self._store.view()

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from common.errors import Conflict, ShoalError
 from common.model.node import Node
 from common.model.service import Service
-from common.protocol.local_volumes import DISCARD, PLACE, REMOVE, SET_ASIDE, SWAP
+from common.protocol.local_volumes import DISCARD, PLACE, REMOVE, REPLACE_PATH, SET_ASIDE, SWAP
 from manager.local_volumes import move_plan, own_jobs, stored_changes
 from manager.local_volumes.changes import PLACING, SETTING_ASIDE, Change, Move, Restore, Return
 from manager.local_volumes.closing_notes import about_copies, removal
@@ -64,6 +64,8 @@ def completion_of(prepared: Prepared, store: Store, disks: NodeDisks) -> Complet
     match change:
         case Move():
             return _OfMove(change, prepared, store, disks)
+        case Restore() if change.swaps[0].path:
+            return _OfPath(change, prepared, store, disks)
         case Restore():
             return _OfRestore(change, prepared, store, disks)
         case Return():
@@ -212,6 +214,39 @@ class _OfRestore(_OfSwap):
             for one in self._swap.swaps:
                 if await self._disks.look(self._swap.destination, one.new_name) is not None:
                     await self._disks.ask(self._swap.destination, REMOVE, one.new_name)
+
+
+class _OfPath(_OfRestore):
+    """Replaces one file or directory. The volume stays the same."""
+
+    async def step(self, state: str) -> str | None:
+        node, [one] = self._swap.destination, self._swap.swaps
+        if self._store.view().get(Node, node) is None:
+            raise Conflict(f"node {node} was removed")
+        await self._disks.ask(
+            node,
+            REPLACE_PATH,
+            one.name,
+            new_name=one.new_name,
+            old_name=one.old_name,
+            paths=(one.path,),
+        )
+        return None
+
+    async def closing_notes(self) -> list[str]:
+        node, [one] = self._prepared.destination, self._swap.swaps
+        if await self._disks.look(node.id, one.old_name) is None:
+            return []
+        return [
+            f"the replaced {one.path} stays in volume {one.old_name}; when you do not need it any "
+            f"more: {removal(self._store.view(), node, [one.old_name])}"
+        ]
+
+    def finish(self, tx: Tx, now: dt.datetime) -> None:
+        stored_changes.proceed(tx, self._swap.id, None)
+
+    async def take_back(self) -> bool:
+        return True  # the node has done that
 
 
 def _untouched(view: View, node: Node, first: str, swapped: Container[str]) -> list[str]:

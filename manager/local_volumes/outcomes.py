@@ -3,9 +3,11 @@
 from collections.abc import Iterable
 
 from common.model.cluster import Cluster
+from common.model.service import Service
 from common.model.volume_outcome import VolumeOutcome
 from common.releases import is_older
 from manager.store.view import Tx, View
+from manager.volume_rules import records, users
 
 RELEASE = "0.4.0"  # the first one that stores outcomes
 KEPT_MAX = 100
@@ -30,9 +32,19 @@ def forget(tx: Tx, volumes: Iterable[str]) -> None:
 
 
 def latest(view: View, name: str) -> VolumeOutcome | None:
-    """Return the newest outcome for a volume or service."""
-    found = (one for one in view.all(VolumeOutcome) if name in (*one.volumes, *one.services))
+    """Return the newest outcome for a volume, a service or a stack."""
+    names = {name, *members(view, name)}
+    found = (
+        one for one in view.all(VolumeOutcome) if name in one.volumes or names & {*one.services}
+    )
     return max(found, key=lambda one: one.created_at, default=None)
+
+
+def members(view: View, stack: str) -> set[str]:
+    """Return the names of the services of `stack`, unless a service or volume has that name."""
+    if view.find(Service, name=stack.lower()) or records.get(view, stack).copies:
+        return set()
+    return {one.spec.name for one in view.all(Service) if users.stack_of(one.spec) == stack}
 
 
 def is_news(outcome: VolumeOutcome) -> bool:

@@ -25,6 +25,7 @@ ROUTE_CHECKS = "0.5.0"  # first release that knows the label shoal.route.check
 BACKEND_PORTS = "0.4.0"  # first release whose digest covers `IngressBackend.ports`, `Peer.ipv4`
 INTERNAL_MARKS = "0.4.0"  # first release that stores `NetworkAttachment.internal`
 SIBLINGS = "0.5.0"  # first release that knows the label shoal.volumes.with
+PATH_RESTORES = "0.5.0"  # first release that restores single paths, and measures snapshots
 EARLY_PULLS = "0.5.0"  # first release whose nodes pull images before a volume moves to them
 TIME_LIMITS = "0.4.0"  # first release that knows the label shoal.time_limit
 

@@ -80,6 +80,7 @@ NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
     Service: (
         NewField("run_skipped", "0.4.0", "rollbacks of stacks"),
         NewField("volume_move", "0.2.0", "moves of volumes"),
+        NewField("volume_move.swaps.path", "0.5.0", "restores of single paths"),
         NewField("volume_move.more", "0.3.0", "moves of several volumes"),
         NewField("volume_move.is_of_one_slot", "0.3.0", "moves of one replica's volumes"),
         NewField("revision.by", "0.3.0", "names in revisions"),

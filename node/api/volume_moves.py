@@ -5,8 +5,7 @@ import contextlib
 from aiohttp import web
 
 from common.errors import Conflict, Invalid
-from common.model.backups import BackupPlan
-from common.model.extension_labels import BACKUP_BY
+from node.api.cluster.backups import restore
 from node.api.cluster.services import leading_manager
 from node.api.server import params
 from node.api.server.backend import Backend
@@ -81,19 +80,7 @@ class VolumeMoveRoutes:
         The backup is that of the service's own job, or else the one in the repository. Each
         `allowEmpty` names a volume that the backup may leave empty. The rest is as for a move.
         """
-        manager, background = leading_manager(self._daemon), params.flag(request, "background")
-        ref, version = request.match_info["id"], request.query.get("version", "") or "latest"
-        to, empty = request.query.get("to", ""), request.query.getall("allowEmpty", [])
-        spec = manager.api.services.get(ref).spec
-        if BACKUP_BY not in spec.labels and manager.store.view().count(BackupPlan):
-            from manager.backups.restores import Wish  # only managers need it
-
-            wish = Wish(name=spec.name, version=version, to=to, may_be_empty=tuple(empty))
-            steps = await manager.term.repository_restores.restore(wish, background=background)
-        else:
-            restores = manager.term.restores
-            steps = await restores.restore(ref, version, to, empty, background=background)
-        return await send_progress(request, steps)
+        return await restore(self._daemon, request, request.match_info["id"], prefers_job=True)
 
     async def follow(self, request: web.Request) -> web.StreamResponse:
         """Send the progress of the running or last move or restore of a volume or service."""

@@ -101,12 +101,11 @@ def manager_on(store: Any, ids: Ids) -> Any:
                 move=_refuse, runner=ChangeRunner(store, None, LoopClock())
             ),
             routes=RouteChecks(store, "n1"),
-            restores=SimpleNamespace(restore=_refuse),
+            restores=SimpleNamespace(restore=_refuse, download=_refuse),
             returns=SimpleNamespace(go_back=_at_once),
             notifier=SimpleNamespace(test=_at_once),
             backups=SimpleNamespace(save=backups.save, check=backups.check, versions=_none),
             plans=Plans(store=store, asks=asks, ids=ids, own_id="n1"),
-            repository_restores=SimpleNamespace(restore=_refuse),
         ),
         node_id="n1",
         raft=SimpleNamespace(status=LEADING, write_latency=Histogram()),

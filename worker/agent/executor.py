@@ -27,7 +27,7 @@ from common.model.task import PortConfig, PortStatus, Task
 from common.model.task_template import effort
 from common.protocol.api_socket import SOCKET
 from common.protocol.dispatcher import LogLine, LogRequest
-from common.protocol.exec import ExecRequest
+from common.protocol.exec import BackupDownload, ExecRequest
 from common.protocol.task_usage import TaskUsage
 from worker.agent import container_config, routed_ports
 from worker.agent.api_sockets import TARGET, ApiSockets
@@ -194,6 +194,7 @@ class EngineExecutor:
         sockets: ApiSockets,
         project_directory: Path,
         is_backend: Callable[[str], bool] = lambda task_id: False,
+        download: Callable[[BackupDownload], Process] | None = None,
         archive: LogArchive | None = None,
     ) -> None:
         """Create an executor that uses this node's container engine.
@@ -215,6 +216,7 @@ class EngineExecutor:
         self._sockets = sockets
         self._projects = ProjectMounts(project_directory, engine, images)
         self._is_backend = is_backend
+        self._download = download
         self._archive = archive
         self._containers: dict[str, str] | None = None  # task id -> container id
         self._proven: dict[str, object] = {}  # service id -> what last started or was tried here
@@ -470,6 +472,9 @@ class EngineExecutor:
         return task_usage(task_id, sample) if sample["memory_stats"] else None
 
     async def exec(self, request: ExecRequest) -> Process:
+        if isinstance(request.transfer, BackupDownload):
+            assert self._download is not None
+            return self._download(request.transfer)
         if request.transfer is not None:
             container = self._engine.find(self._must_find(request.task_id))
             return start_transfer(self._engine.files, container, request.transfer)

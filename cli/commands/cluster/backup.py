@@ -32,6 +32,14 @@ if TYPE_CHECKING:
     from common.model.backups import Kit
 
 _PATH = "/shoal/backups"
+_version = click.option(
+    "--version",
+    default="latest",
+    callback=not_empty,
+    show_default=True,
+    help="Version that `shoal backup ls NAME` shows, the start of one, such as a date, or the id "
+    "of a snapshot.",
+)
 _names = click.argument("names", metavar="[NAME]...", nargs=-1)
 
 
@@ -222,13 +230,13 @@ def check(client: Client, names: tuple[str, ...]) -> None:
 
 
 @backup.command()
+@_version
 @click.option(
-    "--version",
-    default="latest",
+    "--path",
     callback=not_empty,
-    show_default=True,
-    help="Version that `shoal backup ls NAME` shows, the start of one, such as a date, or the id "
-    "of a snapshot.",
+    metavar="PATH",
+    help="Replace only this file or directory: as a container sees it, or without the first /, "
+    "from the top of the volume.",
 )
 @to_option
 @click.option(
@@ -245,27 +253,56 @@ def check(client: Client, names: tuple[str, ...]) -> None:
 def restore(
     client: Client,
     version: str,
+    path: str,
     to: str,
     source: str,
     allow_empty: tuple[str, ...],
     detach: bool,
     name: str,
 ) -> None:
-    """Restore a volume, or all volumes of a service.
+    """Restore a file, a volume, or all volumes of a service or stack.
 
     The service is stopped, and starts again with the restored files. If they cannot be restored,
     or you press Ctrl-C, it starts again with its old files. After a successful restore, the old
-    volumes stay under other names until you remove them.
+    volumes stay under other names until you remove them. A database gets the accounts and
+    passwords that it has in the backup.
 
     The restore goes on if the connection is lost; `shoal volume wait` then follows it again.
 
     If all machines are lost, use `shoal node add --new-cluster --restore KIT` instead.
     """
     query = {"version": version, "to": to, "from": source, "allowEmpty": list(allow_empty)}
-    with _needs_release():
+    route, more = ("restore-path", {"path": path}) if path else ("restore", {})
+    with _needs_release("0.5.0" if path else "0.4.0"):
         Follower(client, name).start(
-            "POST", f"{_PATH}/restore", _query([name]) | query, detach=detach
+            "POST", f"{_PATH}/{route}", {**_query([name]), **query, **more}, detach=detach
         )
+
+
+@backup.command("cp")
+@_version
+@click.argument("source", metavar="NAME:PATH")
+@click.argument("target")
+@pass_client
+def copy(client: Client, version: str, source: str, target: str) -> None:
+    """Copy a file or directory from a backup to this computer.
+
+    NAME is a volume, a service or a stack. PATH is as a container sees it; without the first /, it
+    starts at the top of the volume. TARGET - prints a tar archive. No service is stopped.
+    """
+    from cli.daemon.exec_stream import ExecStream
+    from cli.output.progress.download import check_target, save_archive
+
+    name, _, path = source.partition(":")
+    if not path or not target:
+        raise click.UsageError("give NAME:PATH and a target, as in: web:/data/logo.png .")
+    check_target(target)
+    query = _query([name]) | {"version": version, "path": path}
+    with _needs_release("0.5.0"):
+        found = client.call("POST", f"{_PATH}/copy-from", query=query, patient=True)
+    click.echo(f"reading version {found['Version']}", err=True)
+    with contextlib.closing(ExecStream(client, found["Id"])) as stream:
+        save_archive(stream, path, target)
 
 
 def _query(names: Sequence[str]) -> dict[str, object]:
@@ -275,10 +312,10 @@ def _query(names: Sequence[str]) -> dict[str, object]:
 
 
 @contextlib.contextmanager
-def _needs_release() -> Iterator[None]:
+def _needs_release(release: str = "0.4.0") -> Iterator[None]:
     try:
         yield
     except ApiError as error:
         if is_too_old(error):
-            raise CliError("shoal backup needs release 0.4.0 of Shoal on all nodes") from error
+            raise CliError(f"shoal backup needs release {release} of Shoal on all nodes") from error
         raise

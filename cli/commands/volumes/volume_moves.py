@@ -85,7 +85,7 @@ def restore(
     The restore goes on if the connection is lost; `shoal volume wait` then follows it again.
 
     The label shoal.backup.by of the service contains the name of the job with the backup program.
-    For the backups of `shoal backup enable`, use `shoal backup restore`.
+    Without that label, this is `shoal backup restore`. SERVICE may also be a volume or a stack.
     """
     query: dict[str, object] = {"version": version, "to": to, "allowEmpty": list(allow_empty)}
     path = f"/shoal/services/{service}/restore"
@@ -98,8 +98,8 @@ def restore(
 def wait(client: Client, name: str) -> None:
     """Follow a move or restore, or show how the last one has ended.
 
-    NAME is a volume or a service. The exit code is 0 if it has succeeded. Ctrl-C only ends this
-    command.
+    NAME is a volume, a service or a stack. The exit code is 0 if it has succeeded. Ctrl-C only
+    ends this command.
     """
     Follower(client, name).wait()
 

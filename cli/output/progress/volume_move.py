@@ -43,7 +43,8 @@ class Follower:
 
     def _show(self, method: str, path: str, query: dict[str, object], *, detach: bool) -> bool:
         body = None if method == "GET" else b""
-        with self._client.open(method, path, query=query, body=body) as response:
+        # Before it answers, the leader may have a large volume measured.
+        with self._client.open(method, path, query=query, body=body, patient=True) as response:
             if response.status == 204:
                 return False
             response.remove_time_limit()

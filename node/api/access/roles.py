@@ -68,6 +68,7 @@ _ADMIN = """
     GET /shoal/alerts, POST /shoal/alerts, POST /shoal/alerts/{name}/test,
     DELETE /shoal/alerts/{name}, POST /shoal/backups, DELETE /shoal/backups,
     GET /shoal/backups/kit, POST /shoal/backups/restore,
+    POST /shoal/backups/restore-path, POST /shoal/backups/copy-from,
     POST /nodes/{id}/update, POST /nodes/{id}/rebalance, GET /shoal/nodes/{id}/volumes,
     POST /shoal/network/probe, POST /shoal/certificates/{host}/renew,
     POST /shoal/acme/enable, POST /shoal/acme/disable, GET /images/search,

@@ -41,6 +41,8 @@ ALWAYS = {
     ("POST", "/shoal/backups/run"),
     ("POST", "/shoal/backups/check"),
     ("POST", "/shoal/backups/restore"),
+    ("POST", "/shoal/backups/restore-path"),
+    ("POST", "/shoal/backups/copy-from"),
 }
 # Other routes ignore the parameter dryRun, so it must not keep them out of the log.
 WITH_DRY_RUN = {

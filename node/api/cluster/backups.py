@@ -4,15 +4,22 @@ Each parameter `name` is a volume, a service, a stack or /cluster. Long requests
 as JSON objects, of which the last has `IsDone` or `Error`.
 """
 
+from typing import TYPE_CHECKING
+
 from aiohttp import web
+from msgspec.structs import replace
 
 from common.errors import Invalid
-from common.model.backups import NewBackupPlan
+from common.model.backups import NewBackupPlan, version_of
+from common.protocol.exec import ExecRequest
 from node.api.cluster.services import leading_manager
 from node.api.server import params
 from node.api.server.backend import Backend
 from node.api.server.progress import send_progress
 from node.api.server.route import Route, json_response
+
+if TYPE_CHECKING:
+    from manager.restores.request import RestoreRequest
 
 
 class RepositoryRoutes:
@@ -29,6 +36,11 @@ class RepositoryRoutes:
             Route("POST", "/shoal/backups/run", self.run, on_leader=True, endless=True),
             Route("POST", "/shoal/backups/check", self.check, on_leader=True, endless=True),
             Route("POST", "/shoal/backups/restore", self.restore, on_leader=True, endless=True),
+            # Earlier releases would ignore `path` and restore everything, but refuse this route.
+            Route(
+                "POST", "/shoal/backups/restore-path", self.restore, on_leader=True, endless=True
+            ),
+            Route("POST", "/shoal/backups/copy-from", self.copy_from, on_leader=True, endless=True),
         ]
 
     async def overview(self, request: web.Request) -> web.StreamResponse:
@@ -64,17 +76,43 @@ class RepositoryRoutes:
 
     async def restore(self, request: web.Request) -> web.StreamResponse:
         """Like `POST /shoal/services/{id}/restore`. `from` names another stack or volume."""
-        from manager.backups.restores import Wish
+        if request.path.endswith("-path") and not request.query.get("path"):
+            raise Invalid("parameter path is missing: give a file or directory")
+        return await restore(self._daemon, request, _one_name(request))
 
-        if len(names := request.query.getall("name", [])) != 1:
-            raise Invalid("give the parameter name once: a service or a volume")
-        wish = Wish(
-            name=names[0],
-            version=request.query.get("version", "") or "latest",
-            to=request.query.get("to", ""),
-            source=request.query.get("from", ""),
-            may_be_empty=tuple(request.query.getall("allowEmpty", [])),
+    async def copy_from(self, request: web.Request) -> web.StreamResponse:
+        """Like `POST /services/{id}/copy-from`, for `path` in the backup `version`."""
+        manager = leading_manager(self._daemon)
+        node_id, transfer = await manager.term.restores.download(_read(request, _one_name(request)))
+        wanted = ExecRequest(request_id="", task_id="", command=(), transfer=transfer)
+        id = manager.dispatcher.execs.create(node_id, wanted).request.request_id
+        return json_response(
+            {"Id": id, "Version": version_of(transfer.snapshot.made_at)}, status=201
         )
-        restores = leading_manager(self._daemon).term.repository_restores
-        steps = await restores.restore(wish, background=params.flag(request, "background"))
-        return await send_progress(request, steps)
+
+
+async def restore(
+    daemon: Backend, request: web.Request, name: str, *, prefers_job: bool = False
+) -> web.StreamResponse:
+    asked = replace(_read(request, name), prefers_job=prefers_job)
+    restores, background = leading_manager(daemon).term.restores, params.flag(request, "background")
+    return await send_progress(request, await restores.restore(asked, background=background))
+
+
+def _one_name(request: web.Request) -> str:
+    if len(names := request.query.getall("name", [])) != 1 or not names[0]:
+        raise Invalid("give the parameter name once: a service, a volume or a stack")
+    return names[0]
+
+
+def _read(request: web.Request, name: str) -> "RestoreRequest":
+    from manager.restores.request import RestoreRequest  # only managers need it
+
+    return RestoreRequest(
+        name=name,
+        version=request.query.get("version", "") or "latest",
+        to=request.query.get("to", ""),
+        source=request.query.get("from", ""),
+        path=request.query.get("path", ""),
+        may_be_empty=tuple(request.query.getall("allowEmpty", [])),
+    )

@@ -10,6 +10,7 @@ import functools
 import random
 from collections.abc import Callable, Coroutine, Generator, Sequence
 from typing import Any
+from unittest.mock import Mock
 
 from msgspec.structs import replace
 
@@ -35,11 +36,11 @@ from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
 from manager.orchestrator.cron_jobs import CronJobs
 from manager.orchestrator.home_reconciler import HomeReconciler
 from manager.orchestrator.reaper import Reaper
+from manager.restores.front import Restores
 from manager.scheduler.scheduler import Scheduler
 from manager.store import snapshot_codec
 from manager.store.store import Store, Tx, View
 from manager.volume_backups.backup_jobs import BackupJobs
-from manager.volume_backups.restores import Restores
 from tests.support import build
 from tests.support.memory_proposer import LoopClock, MemoryProposer
 from tests.support.volume_finder.machines import Copy, Machine
@@ -127,7 +128,9 @@ class Cluster:
             clock=clock,
             ids=ids,
         )
-        self.restores = Restores(store=store, moves=self.moves, clock=clock, ids=ids)
+        self.restores = Restores(
+            store=store, repository=Mock(), moves=self.moves, clock=clock, ids=ids
+        )
         self.returns = Returns(store=store, moves=self.moves, ids=ids)
         loops: list[Loop] = [
             *leader_loops.service_loops(ids, Scheduler()),

@@ -19,6 +19,7 @@ from manager.diagnosis.volume_change_problems import volume_change_problems
 from manager.local_volumes import copies
 from manager.local_volumes.prepared import Progress
 from manager.local_volumes.removal import VolumeRemoval
+from manager.restores.request import RestoreRequest
 from tests.support.volume_finder.cluster import AGENT_S, Cluster
 from tests.support.volume_finder.compose_file import STACK
 from tests.support.volume_finder.judge import Judge
@@ -93,8 +94,8 @@ class Commands:
                 await self._move(volume, node, one.get("--from", ""))
             case ["volume", "restore", service]:
                 restores = self._cluster.restores
-                asked = await restores.prepare(service, "latest", one.get("--to", ""))
-                await self._follow(restores.carry_out(asked, background=True))
+                asked = RestoreRequest(name=service, to=one.get("--to", ""), prefers_job=True)
+                await self._follow(await restores.restore(asked, background=True))
             case ["volume", "cancel", name]:
                 self._say(await self._cluster.moves.runner.cancel(name))
             case ["volume", "wait", name]:

@@ -15,9 +15,10 @@ from common.protocol import backups as actions
 from common.protocol.backups import BackupResult
 from common.protocol.local_volumes import VolumeReply
 from manager.backups.plans import Plans
-from manager.backups.restores import RepositoryRestores, Wish
 from manager.backups.runner import Backups
 from manager.diagnosis.backup_problems import backup_problems
+from manager.restores.front import Restores
+from manager.restores.request import RestoreRequest
 from tests.support.memory_proposer import LoopClock
 
 KIT = Kit(
@@ -39,7 +40,13 @@ class Nodes:
         self.backups = Backups(
             store=self.store, asks=self, clock=self.clock, own_id="n1", before=self._before
         )
-        self.restores = RepositoryRestores(self.store, disks.restores, self.backups.repository)
+        self.restores = Restores(
+            store=self.store,
+            moves=disks.moves,
+            repository=self.backups.repository,
+            clock=self.clock,
+            ids=Ids(random.Random(4)),
+        )
 
     async def _before(self, service, command):
         self.commands.append(command)
@@ -51,7 +58,7 @@ class Nodes:
     async def ask(self, node_id, request, progress=None):
         task = request.backup
         self.tasks.append(task)
-        writes = task.action not in (actions.LIST, actions.RESTORE)
+        writes = task.action not in (actions.LIST, actions.MEASURE, actions.RESTORE)
         self.writing += writes
         try:
             assert self.writing <= 1
@@ -72,6 +79,8 @@ class Nodes:
                     new.append(self._add(task, volume, disk[volume.name]))
         elif task.action == actions.SAVE_CLUSTER:
             new.append(self._add(task, actions.TaskVolume(name=CLUSTER), 0))
+        elif task.action == actions.MEASURE:
+            return BackupResult(needed_bytes=sum(one.snapshot.size for one in task.volumes))
         elif task.action == actions.RESTORE:
             disk |= {volume.name: self.contents[volume.snapshot.id] for volume in task.volumes}
         elif task.action == actions.FORGET:
@@ -101,7 +110,7 @@ class Nodes:
         return await error_of(self.backups.save(names, empty))
 
     async def restore(self, name, **wishes):
-        steps = await self.restores.restore(Wish(name=name, **wishes), background=False)
+        steps = await self.restores.restore(RestoreRequest(name=name, **wishes), background=False)
         return await error_of(steps)
 
     def of(self, name):

@@ -6,6 +6,7 @@ import itertools
 import random
 from collections.abc import AsyncIterator, Callable
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -34,8 +35,9 @@ from manager.dispatcher.volume_reports import VolumeReports
 from manager.dry_run.planner import Planner
 from manager.local_volumes.volume_moves import VolumeMoves
 from manager.orchestrator.home_reconciler import HomeReconciler
+from manager.restores.front import Restores
+from manager.restores.request import RestoreRequest
 from manager.volume_backups.backup_jobs import BackupJobs
-from manager.volume_backups.restores import Restores
 from tests.support import build
 from tests.support.memory_proposer import LoopClock
 from tests.unit.manager.orchestrator.conftest import World
@@ -71,7 +73,9 @@ class Disks:
             clock=LoopClock(),
             ids=ids,
         )
-        self.restores = Restores(store=store, moves=self.moves, clock=LoopClock(), ids=ids)
+        self.restores = Restores(
+            store=store, repository=Mock(), moves=self.moves, clock=LoopClock(), ids=ids
+        )
         self.reports = VolumeReports(store, asks)
         self.homes = VolumeHomes(store)
         self._loops = [HomeReconciler(), BackupJobs(ids)]
@@ -209,8 +213,10 @@ class Disks:
         steps = self.moves.carry_out(await self.moves.prepare(volume, to))
         return await self._said(steps)
 
-    async def restore(self, to: str = "") -> list[str]:
-        return await self._said(self.restores.carry_out(await self.restores.prepare("db", "1", to)))
+    async def restore(self, to: str = "", name: str = "db") -> list[str]:
+        return await self._said(
+            await self.restores.restore(RestoreRequest(name=name, to=to, prefers_job=True))
+        )
 
     async def _said(self, steps: Any) -> list[str]:
         said = [text async for step in steps if (text := step.error or step.step)]

@@ -2,14 +2,13 @@
 
 import asyncio
 import contextlib
+import datetime as dt
 import random
 
 import pytest
 from msgspec.structs import replace
 
-from cli.output.progress.setbacks import Setbacks
 from common.errors import Conflict, Invalid, NotFound, ShoalError
-from common.model.base import to_builtins
 from common.model.mounts import DriverConfig, Mount, VolumeOptions
 from common.model.node import Availability, Node, NodeState
 from common.model.service import Service, UpdateConfig
@@ -28,6 +27,8 @@ from manager.dry_run.planner import Planner
 from manager.history.timeline import Timeline
 from manager.local_volumes.node_volumes import services_with
 from manager.specs.task_dirty import constraints
+from manager.verdicts.progress import of_service
+from manager.verdicts.setbacks import Setbacks
 from tests.support import build
 from tests.support.fake_agents import until
 from tests.support.memory_proposer import LoopClock, MemoryProposer
@@ -51,9 +52,11 @@ async def label(disks: Disks, node_id: str, **labels: str) -> None:
 
 def ends_a_deployment(disks: Disks, service: Service) -> bool:
     """Whether a command that waits for `service` gives up after a minute."""
-    setbacks = Setbacks()
-    shown = to_builtins(service), to_builtins(disks.world.tasks(service.id))
-    return [setbacks.look(*shown, now, None) is not None for now in (0, 60)] == [False, True]
+    view, start = disks.world.store.view(), service.created_at
+    setbacks = Setbacks(start, has_dependencies=False)
+    found = [of_service(view, view.get(Service, service.id), start)]
+    looks = (setbacks.look(found, start + dt.timedelta(seconds=s)) for s in (0, 60))
+    return [failure is not None for failure in looks] == [False, True]
 
 
 async def with_backups(disks: Disks, *volumes: str, **more) -> Service:
@@ -540,7 +543,7 @@ async def test_a_restore_replaces_a_lost_home(disks: Disks, is_removed, is_pinne
         await disks.world.store.update(lambda tx: tx.delete(Node, home))
         await disks.rest()
     assert "from a backup: shoal volume restore db --to NODE" in disks.why(db)
-    with pytest.raises(Conflict, match="shoal volume restore db --to NODE"):
+    with pytest.raises(Conflict, match="shoal volume restore --to NODE db"):
         await disks.restore()
     to = other(home)
     assert f"{to} is the home of data, wal now" in await disks.restore(to)

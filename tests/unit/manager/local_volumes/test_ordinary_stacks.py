@@ -11,6 +11,7 @@ from common.model.node import Availability, NodeState
 from common.model.service import Service, UpdateConfig
 from common.model.task import ContainerSpec, Placement
 from manager.allocator.allocator import Allocator
+from manager.restores.request import RestoreRequest
 from manager.scheduler.scheduler import Scheduler
 from tests.support.fake_agents import Leader
 from tests.unit.manager.local_volumes.disks import NODES, Disks, other
@@ -208,7 +209,10 @@ async def test_a_stopped_service_has_all_its_slots_in_backups(disks: Disks) -> N
     await disks.update(db, replicas=0)
     await disks.update(db)
     assert disks.world.services.get("db-backup").spec == before
-    assert [*(await disks.restores.prepare("db", "1", "")).change.names] == ["d-1", "d-2"]
+    assert [*(await disks.restores.prepare(RestoreRequest(name="db")))[0].change.names] == [
+        "d-1",
+        "d-2",
+    ]
 
 
 async def test_a_move_names_the_read_only_bind_mounts_that_the_new_node_needs(disks: Disks) -> None:

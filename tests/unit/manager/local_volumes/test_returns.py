@@ -15,6 +15,7 @@ from common.model.service import Service, UpdateConfig
 from common.model.task import RestartPolicy, TaskState
 from common.protocol.local_volumes import PLACE, SET_ASIDE, SWAP, LocalVolume
 from manager.local_volumes.returns import Returns
+from manager.restores.request import RestoreRequest
 from manager.specs.task_dirty import constraints
 from manager.volume_rules.old_copies import OldCopies
 from tests.unit.manager.local_volumes.disks import Disks, other
@@ -209,9 +210,9 @@ async def test_files_on_which_an_update_and_its_rollback_fail_can_be_restored(
     disks.world.agents.fails = dict.fromkeys(("db:1", "db:bad"), TaskState.FAILED)
     await disks.update(db, image="db:bad")
     await disks.world.state(db, "rollback_paused")
-    prepared = await disks.restores.prepare("db", "1", to)
+    [prepared] = await disks.restores.prepare(RestoreRequest(name="db", to=to))
     disks.world.agents.fails.clear()
-    await said_by(disks.restores.carry_out(prepared))
+    await said_by(disks.moves.carry_out(prepared))
     await disks.world.all_running(db, 1, "db:1")
     assert disks.where(db) == [to]
 
@@ -248,24 +249,17 @@ async def test_a_restore_says_how_to_start_a_service_without_restarts_left(disks
     task = disks.world.tasks(db.id)[-1]
     await disks.world.put(replace(task, status=replace(task.status, state=TaskState.FAILED)))
     await disks.rest()
-    assert (await disks.restore())[-1].endswith("shoal service update --force db")
+    *_, advice, verdict = await disks.restore()
+    assert advice.endswith("shoal service update --force db")
+    assert "is done, but db: a task ended and will not be restarted" in verdict
     await disks.update(db, task={"force_update": 1})
     assert disks.where(db)
 
 
-async def test_the_undo_of_one_volume_leaves_an_earlier_restore_of_another(
-    disks: Disks, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_the_undo_of_one_volume_leaves_an_earlier_restore_of_another(disks: Disks) -> None:
     await with_backups(disks, "data", "media", constraints=["node.hostname==n1"])
-    plan = disks.restores.plan
-
-    async def restore(volume: str) -> list[str]:
-        """Like `backup restore VOLUME`."""
-        monkeypatch.setattr(disks.restores, "plan", lambda db, _, *rest: plan(db, [volume], *rest))
-        return await disks.restore()
-
-    await restore("media")
-    await undo(disks, await restore("data"))
+    await disks.restore(name="media")
+    await undo(disks, await disks.restore(name="data"))
     assert {*disks.on["n1"]} == {"data", "data.before-undo", "media", "media.before-restore"}
 
 
@@ -286,13 +280,12 @@ async def test_files_of_another_volume_are_replaced_only_by_a_named_copy(disks: 
 
 @pytest.mark.parametrize("is_global", [False, True])
 async def test_the_undo_of_a_restore_leaves_the_users_of_other_volumes_alone(
-    disks: Disks, monkeypatch: pytest.MonkeyPatch, is_global: bool
+    disks: Disks, is_global: bool
 ) -> None:
     await with_backups(disks, "data", "logs", constraints=["node.hostname==n1"])
     shipper = await disks.create("shipper", "logs", global_=is_global)
-    plan, tasks, files = disks.restores.plan, disks.world.tasks(shipper.id), disks.on["n1"]["data"]
-    monkeypatch.setattr(disks.restores, "plan", lambda db, _, *rest: plan(db, ["data"], *rest))
+    tasks, files = disks.world.tasks(shipper.id), disks.on["n1"]["data"]
     found = started_with(disks)
-    await undo(disks, await disks.restore())
+    await undo(disks, await disks.restore(name="data"))
     assert found["data"] == files
     assert disks.world.tasks(shipper.id) == tasks

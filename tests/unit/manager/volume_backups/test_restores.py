@@ -5,6 +5,7 @@ import contextlib
 import random
 from collections.abc import AsyncIterator
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -20,9 +21,10 @@ from common.protocol.dispatcher import LogLine
 from common.protocol.local_volumes import SWAP
 from manager.diagnosis.problems import all_problems
 from manager.diagnosis.volume_change_problems import volume_change_problems
+from manager.restores.empty_restores import Sizes, refused
+from manager.restores.front import Restores
+from manager.restores.request import RestoreRequest
 from manager.volume_backups.before_commands import BeforeCommands
-from manager.volume_backups.empty_restores import Sizes, refused
-from manager.volume_backups.restores import Restores
 from tests.support.fake_agents import until
 from tests.support.memory_proposer import LoopClock
 from tests.unit.manager.local_volumes.test_volume_moves import Moving, said_by
@@ -50,7 +52,14 @@ class Restoring:
     @property
     def restores(self) -> Restores:
         store, moves = self.world.store, self.moving.moves
-        return Restores(store=store, moves=moves, clock=LoopClock(), ids=self._ids, logs=self._logs)
+        return Restores(
+            store=store,
+            repository=Mock(),
+            moves=moves,
+            clock=LoopClock(),
+            ids=self._ids,
+            logs=self._logs,
+        )
 
     async def _logs(self, *, task_id: str, tail: int) -> AsyncIterator[LogLine]:
         yield LogLine(task_id=task_id, stream=1, time_ns=0, data=b"restored monday.tar\n")
@@ -80,7 +89,12 @@ class Restoring:
         return made
 
     async def start(self, *may_be_empty: str) -> Any:
-        return await self.restores.restore("db", "snapshot-7", "", may_be_empty, background=True)
+        return await self.restores.restore(
+            RestoreRequest(
+                name="db", version="snapshot-7", may_be_empty=may_be_empty, prefers_job=True
+            ),
+            background=True,
+        )
 
     async def restore(self, *may_be_empty: str) -> list[str]:
         return await said_by(await self.start(*may_be_empty))
@@ -167,7 +181,7 @@ async def test_a_restore_that_leaves_a_volume_empty_replaces_nothing(cluster: Re
     assert "run: shoal volume restore --version snapshot-7 --allow-empty uploads db." in error
     await cluster.moving.runs(service, "n1")
     assert (cluster.files()["data"], cluster.files()["uploads"]) == (1000, 1000)
-    with pytest.raises(Invalid, match="service db has no such volume, only data, uploads"):
+    with pytest.raises(Invalid, match="db has no such volume, only data, uploads"):
         await cluster.restore("upload")
     await cluster.restore("uploads")
     assert (cluster.files()["data"], cluster.files()["uploads"]) == (7, 0)
@@ -194,7 +208,10 @@ async def test_a_restore_goes_on_without_its_client(cluster: Restoring) -> None:
     await cluster.start_and_leave()
     assert "shoal volume wait data" in cluster.why()
     with pytest.raises(Conflict, match="shoal volume wait data"):
-        await cluster.restores.restore("db", "snapshot-8", "", (), background=True)
+        await cluster.restores.restore(
+            RestoreRequest(name="db", version="snapshot-8", may_be_empty=(), prefers_job=True),
+            background=True,
+        )
     said = await cluster.restore()  # follows the one that runs
     await cluster.moving.runs(service, "n1")
     assert cluster.files() == {"data": 7, "data.before-restore": 1000}
@@ -357,4 +374,4 @@ async def test_no_service_stops_for_a_volume_that_cannot_be_replaced(cluster: Re
     await cluster.service("data", "logs")
     cluster.moving.volumes.add("n1", "logs", swap_obstacle="container shell runs")
     with pytest.raises(Conflict, match="cannot restore volume logs on n1: container shell runs"):
-        await cluster.restores.prepare("db", "latest")
+        await cluster.restores.prepare(RestoreRequest(name="db"))

@@ -3,8 +3,12 @@
 A backup program that finds nothing to restore, or writes beside the volume, often ends with code 0.
 """
 
+import contextlib
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
+
+from common.errors import ShoalError
+from manager.local_volumes.node_disks import NodeDisks
 
 
 class Sizes(NamedTuple):
@@ -13,6 +17,15 @@ class Sizes(NamedTuple):
     volume: str
     restored: int
     before: int
+
+
+async def measure(disks: NodeDisks, node_id: str, volume: str, restored: int) -> Sizes:
+    """Return what decides whether `restored` bytes may replace the `volume` of a node."""
+    before = None
+    if restored == 0:
+        with contextlib.suppress(ShoalError):  # the old node may be down
+            before = await disks.look(node_id, volume)
+    return Sizes(volume, restored, before.size if before else -1)
 
 
 def refused(found: Sequence[Sizes], allowed: Collection[str]) -> list[str]:

@@ -1,0 +1,221 @@
+"""Chooses the source of a restore, and checks all that can be known before a service stops."""
+
+import contextlib
+import itertools
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
+from functools import partial
+
+from msgspec.structs import replace
+
+from common.clock import Clock
+from common.disk.consumers import size_text
+from common.errors import Conflict, Invalid, NotFound
+from common.ids import Ids
+from common.model import extension_labels as labels
+from common.model.node import Node, NodeState
+from common.model.service import Service, VolumeSwap
+from common.protocol.exec import BackupDownload
+from common.volumes import databases
+from manager.backups.repository import RemoteRepository, plan_of
+from manager.local_volumes import joint_changes, move_plan
+from manager.local_volumes.changes import Restore, restored_name
+from manager.local_volumes.move_checks import stack_notes
+from manager.local_volumes.prepared import Prepared, Progress
+from manager.local_volumes.volume_moves import VolumeMoves
+from manager.restores.from_job import JobSource, Logs
+from manager.restores.from_repository import RepositorySource
+from manager.restores.placement import check_nothing_stays, left_behind, mounted_notes
+from manager.restores.request import Part, RestoreRequest
+from manager.restores.selection import Selection, locate_path, select
+from manager.specs.node_release import PATH_RESTORES, check_managers, check_release
+from manager.store.store import Store, View
+from manager.volume_rules import records
+from manager.volume_rules.nodes import is_ready, name_of
+
+
+class Restores:
+    """Restores volumes from backups, while this manager leads.
+
+    The methods raise Conflict, Invalid, NotFound or Unavailable, with the remedy.
+    """
+
+    def __init__(
+        self,
+        *,
+        store: Store,
+        moves: VolumeMoves,
+        repository: Callable[[], RemoteRepository],
+        clock: Clock,
+        ids: Ids,
+        logs: Logs | None = None,
+    ) -> None:
+        self._store = store
+        self._moves = moves
+        self._repository = repository
+        self._ids = ids
+        self._jobs = JobSource(store=store, moves=moves, clock=clock, ids=ids, logs=logs)
+
+    async def restore(
+        self, request: RestoreRequest, *, background: bool = False
+    ) -> AsyncGenerator[Progress, None]:
+        """Return the progress of a new restore, or of the same one if it runs."""
+        runner = self._moves.runner
+        if running := runner.repeated(request.command):
+            return running
+        parts = joint_changes.all_or_none(self._store, await self.prepare(request))
+        return runner.carry_out(*parts, background=background)
+
+    async def prepare(self, request: RestoreRequest) -> list[Prepared]:
+        """Return a change for each node and source."""
+        parts = await self._parts(request)
+        volumes = [name for part in parts for name in part.volumes]
+        for unknown in sorted({*request.may_be_empty} - {*volumes}):
+            raise Invalid(
+                f"--allow-empty {unknown[:80]}: {request.name} has no such volume, only "
+                f"{', '.join(volumes)}"
+            )
+        ids = joint_changes.part_ids(self._ids.new(), len(parts))
+        changes = [await self._plan(request, *pair) for pair in zip(parts, ids, strict=True)]
+        for one, other in itertools.combinations(changes, 2):
+            for service in {s.spec.name for s in one.users} & {s.spec.name for s in other.users}:
+                raise Conflict(
+                    f"volumes {one.change.names[0]} and {other.change.names[0]} of {service} are "
+                    "on different nodes, or in different backups; restore each by its own name"
+                )
+        for node in {part.node.id: part.node for part in parts}.values():
+            await self._check_room(node, [part for part in parts if part.node.id == node.id])
+        return changes
+
+    async def download(self, request: RestoreRequest) -> tuple[str, BackupDownload]:
+        """Return the id of a node, and what it has to send. The volume need not exist any more."""
+        view, repository = self._store.view(), self._repository()
+        volumes: Mapping[str, Service | None] = {request.name: None}
+        with contextlib.suppress(NotFound):
+            selection = select(view, request.name)
+            volumes = selection.volumes(view, selection.services) or volumes
+        volume, path = locate_path(volumes, request.path)
+        home = records.get(view, volume).home
+        ready = [node for node in view.all(Node) if is_ready(view, node.id)]
+        if (node := max(ready, key=lambda one: one.id == home, default=None)) is None:
+            raise Conflict("no node is ready; see: shoal why")
+        check_release(node, PATH_RESTORES)
+        source = RepositorySource(view, repository, self._moves.disks, request)
+        snapshot = (await source.choose(node.id, [volume]))[volume]
+        return node.id, BackupDownload(repository.plan.kit.repository, snapshot, path)
+
+    async def _parts(self, request: RestoreRequest) -> list[Part]:
+        view, parts, excluded = self._store.view(), list[Part](), dict[str, str]()
+        selection = select(view, request.name)
+
+        def is_wanted(volume: str) -> bool:
+            if selection.stack and (why := selection.exclusion(view, volume)):
+                excluded[volume] = f"volume {volume} is not restored, because {why}"
+                return False
+            return selection.volume in ("", volume) and all(volume not in p.volumes for p in parts)
+
+        if request.path:
+            check_managers(view, PATH_RESTORES, "restores of single paths")
+        by_job = [one for one in selection.services if _uses_job(view, request, selection, one)]
+        for service in by_job:
+            parts += filter(None, [await self._jobs.part(request, service, is_wanted)])
+        others = selection.volumes(view, (one for one in selection.services if one not in by_job))
+        volumes = {name: service for name, service in others.items() if is_wanted(name)}
+        if parts and plan_of(view) is None:
+            excluded |= {
+                v: f"volume {v} is not restored, because it has no backup" for v in volumes
+            }
+        elif volumes:
+            source = RepositorySource(view, self._repository(), self._moves.disks, request)
+            parts += await source.parts(volumes, is_stack=bool(selection.stack))
+        if not parts:
+            if selection.volume:
+                raise Conflict(f"volume {request.name} has no home, so it cannot be restored")
+            why = "".join(f"; {note}" for note in excluded.values())
+            raise Conflict(f"{request.name} has no volume with backups{why}; see: shoal backup ls")
+        return [replace(parts[0], notes=(*parts[0].notes, *excluded.values())), *parts[1:]]
+
+    async def _check_room(self, node: Node, parts: Sequence[Part]) -> None:
+        needed, free = sum(part.room for part in parts), await self._moves.disks.room(node.id)
+        if needed <= free:
+            return
+        names = ", ".join(name for part in parts for name in part.volumes)
+        way = "restore a part with --path"
+        for service in (s for part in parts if part.is_estimate for s in part.volumes.values()):
+            way = (
+                "if the backup is smaller than the present files, first run: shoal service scale "
+                f"{service.spec.name}=0"
+            )
+        raise Conflict(
+            f"the restore of {names} needs {size_text(needed)}, but {name_of(node)} has room for "
+            f"{size_text(free)}; nothing was stopped. Make room there, choose another node with "
+            f"--to, or {way}"
+        )
+
+    async def _plan(self, request: RestoreRequest, part: Part, id: str) -> Prepared:
+        """Check that the volumes of `part` can be replaced."""
+        view, volumes, old, node = self._store.view(), [*part.volumes], part.old, part.node
+        services = {one.id: one for one in part.volumes.values()}  # even if no task of it runs now
+        for volume, service in part.volumes.items():
+            users = {user.id: user for user in move_plan.services_of(view, volume, old)}
+            users[service.id] = service
+            move_plan.check_services(view, users.values(), volume, old)
+            services |= users | {s.id: s for s in move_plan.others_on(view, volume, node, users)}
+        # If the old node is lost, such a service waits until its other volumes are restored, too.
+        if old.id != node.id and old.status.state is NodeState.READY:
+            check_nothing_stays(view, services.values(), volumes, old)
+        for volume in volumes:
+            found = await self._moves.disks.look(node.id, volume)
+            if found and (why := found.swap_obstacle):
+                raise Conflict(f"cannot restore volume {volume} on {name_of(node)}: {why}")
+        ending = "replaced-files" if part.path else "before-restore"
+        swaps = [
+            VolumeSwap(
+                name=volume,
+                new_name=restored_name(volume, id),
+                old_name=await self._moves.disks.free_name(node, f"{volume}.{ending}"),
+                path=part.path,
+            )
+            for volume in volumes
+        ]
+        restore = Restore(id=id, source=old.id, destination=node.id, swaps=tuple(swaps))
+        if len(volumes) == 1 and move_plan.load_of(view, volumes[0], old).is_of_one_slot:
+            restore = replace(restore, is_of_one_slot=True)
+        held = tuple(services.values())
+        prepared = Prepared(
+            change=restore,
+            services=held,
+            source=old,
+            destination=node,
+            work=partial(part.fill, restore),
+            command=request.command,
+        )
+        notes = [*part.notes, *_password_notes(request, held if not part.path else ())]
+        if old.id != node.id:
+            notes += mounted_notes(view, prepared)
+            await self._moves.check_place(held, restore, old, node)
+            notes += (*stack_notes(held, old, node), *left_behind(view, prepared))
+        return replace(prepared, notes=tuple(notes))
+
+
+def _uses_job(view: View, request: RestoreRequest, selection: Selection, service: Service) -> bool:
+    """Whether `service` is restored by its own job. Only the repository has --from and --path."""
+    is_enabled = plan_of(view) is not None
+    if labels.BACKUP_BY not in service.spec.labels:
+        # The job's error names both ways to get backups.
+        return request.prefers_job and not (is_enabled or selection.stack or selection.volume)
+    is_covered = is_enabled and selection.volumes(view, [service])
+    return not (request.source or request.path) and (request.prefers_job or not is_covered)
+
+
+def _password_notes(request: RestoreRequest, services: Sequence[Service]) -> Iterator[str]:
+    """A database reads the passwords in its variables only when it starts without files."""
+    containers = ((one.spec.name, one.spec.task_template.container_spec) for one in services)
+    names = [name for name, container in containers if container and databases.served_by(container)]
+    if request.source and services:
+        yield (
+            f"{', '.join(names) or 'a database in these files'} now has the accounts and passwords "
+            f"of {request.source}, whatever its variables and secrets say; change them in the "
+            "database, or give them to its clients"
+        )
+    elif names:
+        yield f"accounts and passwords in {', '.join(names)} are those of the backup again"
