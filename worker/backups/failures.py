@@ -67,6 +67,13 @@ _CAUSES = (
         "its new key to `shoal backup enable`",
     ),
     Cause(
+        "BucketExists: Access Denied",
+        "the server of {} refuses the credentials: check them. To create a repository, restic 0.14 "
+        "needs s3:ListBucket for the whole bucket, without a prefix: allow that once, or install "
+        "restic 0.15 or later on the leader",
+        is_final=True,
+    ),
+    Cause(
         r"access key id you provided|signature we calculated|access denied|403 Forbidden"
         r"|permission denied \(|load key ",
         "the server of {} refuses the credentials: check them and their rights, and give new "
