@@ -159,6 +159,7 @@ class DeployedService(TypedDict):
     IsHeld: bool
     IsOneTime: bool
     IsReady: bool
+    IsLive: NotRequired[bool]  # from release 0.5.0 on
 
 
 class ServiceReport(TypedDict):

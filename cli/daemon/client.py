@@ -8,6 +8,7 @@ import json
 import os
 import re
 import socket
+import time
 import urllib.parse
 from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
@@ -50,6 +51,7 @@ class Client:
         the daemon is Shoal.
         """
         self.host = host
+        self.created_s = time.monotonic()  # about when the command began
         self.hosts = [host]  # all that the user has named
         self._source = source
         # The error for requests that change something; "": they are allowed; None: not checked yet

@@ -17,6 +17,7 @@ class ShownService(Model, frozen=True, kw_only=True):
     name: str
     status: str
     is_ready: bool
+    is_live: bool
     is_held: bool
     is_changed: bool
     is_one_time: bool
@@ -52,6 +53,7 @@ def shown(view: View, deployment: Deployment, now: dt.datetime) -> ShownDeployme
             name=step.name,
             status=found.text,
             is_ready=found.is_ready,
+            is_live=found.is_ready or found.is_live,
             is_held=step.is_held,
             is_changed=step.is_changed,
             is_one_time=step.is_one_time,

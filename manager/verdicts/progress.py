@@ -48,7 +48,8 @@ class Progress:
     `failure` says why the service will not get ready, and `task` is the one that shows it.
     `overtaken` says what somebody else has done with the service. `tasks` are those that count.
     `blocked` says why a task that it needs is not even created. `doubt` says why waiting will
-    not show whether it works. Failures before `since` do not count.
+    not show whether it works. Failures before `since` do not count. `is_live`: all its tasks run
+    with the new spec, but they are still watched.
     """
 
     text: str
@@ -61,6 +62,7 @@ class Progress:
     tasks: Sequence[Task] = ()
     doubt: str = ""
     since: dt.datetime | None = None
+    is_live: bool = False
 
     @property
     def state(self) -> State:
@@ -212,7 +214,8 @@ def _of_lasting(
         if _is_making_room(tasks, everything):
             return Progress(text)
         waits = update_waits(service)
-        return Progress(f"{text}: {waits}" if waits else _with_trouble(text, tasks))
+        text = f"{text}: {waits}" if waits else _with_trouble(text, tasks)
+        return Progress(text, is_live=len(running) == serving == wanted)
     ended = given_up(tasks)
     if bad := [task for task in ended if is_failure(service, task)]:
         failure = f"a task ended and will not be restarted: {ending(bad[-1])}"
@@ -226,7 +229,9 @@ def _of_lasting(
         return Progress(_with_trouble(text, tasks))
     unchecked = () if _has_check(service) else (t for t in running if not _is_healthy(t))
     if now is not None and any(deadline(now, task.updated_at, STABLE) for task in unchecked):
-        return Progress(f"{text}; waiting {STABLE.seconds} s to see that they stay up")
+        return Progress(
+            f"{text}; waiting {STABLE.seconds} s to see that they stay up", is_live=True
+        )
     if excused:
         return Progress(f"{text}, {excused} waiting for a node that is away", is_ready=True)
     return Progress(f"{text}, {len(ended)} completed" if ended else f"{text}: converged", True)

@@ -202,6 +202,7 @@ def deploy(
     such as migrations, run before the services that wait for them get their new code. Without
     --detach, the exit code is 0 only if the whole deployment runs.
     """
+    client.start_login()
     from msgspec.structs import replace
 
     from cli.commands.stacks import stack_variables

@@ -94,9 +94,12 @@ def wait_ended(
 ) -> Deployment:
     """Return `deployment` when it has ended. Raises DeployTimeout, or another CliError."""
     number, start_s = deployment["Number"], time.monotonic()
-    display = Display(quiet=quiet)
+    display, announces = Display(quiet=quiet), not quiet
     with interruptible("deployment"):
         while True:
+            if announces and _is_live(deployment):
+                announces, taken_s = False, time.monotonic() - client.created_s
+                display.note(f"The release is live after {taken_s:.1f} s; watching it for failures")
             display.show(_lines(deployment, verbose=verbose))
             if deployment["State"] != "running":
                 return deployment
@@ -118,6 +121,13 @@ def read(client: Client, stack: str, number: int) -> Deployment:
             f"{error}; deployment {number} continues; see: shoal stack history {stack}"
         ) from error
     return found
+
+
+def _is_live(deployment: Deployment) -> bool:
+    """Whether only the new tasks run, and the leader still watches some of them."""
+    watched = [one for one in deployment["Services"] if not one["IsReady"]]
+    is_new = deployment["State"] == "running" and any(one["IsChanged"] for one in watched)
+    return is_new and all(one.get("IsLive") for one in watched)
 
 
 def _left(deployment: Deployment) -> list[str]:

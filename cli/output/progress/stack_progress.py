@@ -89,10 +89,14 @@ class Display:
         if self._quiet or self._has_hinted:
             return
         self._has_hinted = True
+        self.note(HINT.format("services"), err=True)
+
+    def note(self, text: str, *, err: bool = False) -> None:
+        """Print `text` above the services."""
         if self._height:
             draw(f"\033[{self._height}A\r\033[J", nl=False)
             self._height, self._last = 0, {}
-        click.echo(HINT.format("services"), err=True)
+        click.echo(text, err=err)
 
     def show(self, found: Mapping[str, Progress]) -> None:
         texts = {name: one.text for name, one in found.items()}

@@ -110,3 +110,11 @@ def test_a_line_that_goes_is_erased_and_earlier_output_stays(capsys, monkeypatch
 def test_a_detached_deployment_that_has_failed_already_is_an_error(deploy):
     said, _ = deploy(OSError(), deployment("failed", Error="exit (3)"), flags=["--detach"])
     assert "deployment 4 of s failed: exit (3)" in str(said.exception)
+
+
+def test_a_release_is_announced_once_when_all_its_services_are_live(deploy):
+    [web] = deployment("running")["Services"]
+    live = web | {"IsLive": True}
+    partly, whole = (deployment("running", Services=[live, one]) for one in (web, live))
+    assert " is live" not in deploy(partly, deployment("failed"))[0].output
+    assert deploy(partly, whole, whole, deployment("succeeded"))[0].output.count(" is live") == 1
