@@ -2,13 +2,11 @@
 
 import os
 import random
-import shutil
 import signal
-from pathlib import Path
 
 import pytest
 
-from lab import images, stand_ins
+from lab import stand_ins
 from lab.api import wait_until
 from lab.cluster import Cluster
 from tests.support.laptop_shell import LaptopShell
@@ -24,16 +22,18 @@ services:
     volumes: [data:/var/lib/postgresql/data]
     deploy: {update_config: {monitor: 1ms}, placement: {constraints: [node.hostname==m3]}}
   web:
-    image: bare:1
+    build: bare
     user: "33:33"
     stop_signal: SIGKILL
     deploy: {replicas: 2, update_config: {monitor: 1ms}}
   migrate:
-    image: bare:1
+    build: bare
     command: [/busybox, "true"]
     deploy: {mode: replicated-job}
 volumes: {data: {}}
 """
+DOCKERFILE = 'FROM scratch\nCOPY . /\nCMD ["/busybox", "sleep", "9999"]'
+KEPT = "source.local"  # a build context in the cache
 TABLE = "create table t as select n, md5(n::text) from generate_series(1, 50000) n"
 
 
@@ -73,12 +73,11 @@ def wait_for_database(shell: LaptopShell) -> None:
     shell.run("shoal stack exec shop db sh -c 'until pg_isready -h 127.0.0.1; do sleep 0.2; done'")
 
 
-def test_daily_work_over_ssh_and_with_a_role(cluster: Cluster, tmp_path: Path) -> None:
+def test_daily_work_over_ssh_and_with_a_role(cluster: Cluster) -> None:
     shell = LaptopShell(cluster)
     via = next(one for one in cluster.machines if one is not cluster.leader())
-    busybox = images.File(Path(shutil.which("busybox") or "").read_bytes(), 0o755)
-    layer, config = images.layer({"busybox": busybox}), {"Cmd": ["/busybox", "sleep", "9999"]}
-    cluster.load(images.archive(tmp_path / "bare.tar", "bare:1", [layer], config))
+    shell.run("mkdir bare; cp $(which busybox) bare; echo 1 >bare/one")
+    (shell.home / "bare/Dockerfile").write_text(DOCKERFILE)
     cluster.load(stand_ins.cached(stand_ins.postgres(), stand_ins.cache_directory()))
     (shell.home / "compose.yaml").write_text(COMPOSE)
     shell.run("mkdir -p files/a/empty; echo 1 >'files/a/ü b'; ln -s /etc files/link")
@@ -92,6 +91,11 @@ def test_daily_work_over_ssh_and_with_a_role(cluster: Cluster, tmp_path: Path) -
     assert shell.run("shoal stack exec shop db psql -U postgres <table.sql") == "SELECT 50000\n"
     shell.run("shoal stack exec -T shop db -- pg_dump -U postgres -Fc >dump")
     shell.run("shoal stack exec shop db sh -c 'exit 7'", 7)
+    shell.run("mv bare/one bare/two; shoal stack deploy --resolve-image never shop")
+    shell.run("shoal stack exec shop web /busybox test -e /two -a ! -e /one")
+    assert [one["Type"] for one in via.api.get("/system/df")["BuildCache"]].count(KEPT) == 1
+    via.api.post("/build/prune")
+    assert KEPT not in str(via.api.get("/system/df"))
     copy_both_ways(shell, "by_ssh")
     use_database(shell, "by_ssh")
 

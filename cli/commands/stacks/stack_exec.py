@@ -82,7 +82,8 @@ def restart(client: Client, detach: bool, quiet: bool, stack: str, names: tuple[
     This is a rolling update without a change. Files outside volumes are not kept. Jobs and
     one-time services, such as migrations, do not run again (default: all other services).
     """
-    from cli.output.progress.stack_progress import check, wait_deployed
+    from cli.output.progress.service_progress import check
+    from cli.output.progress.stack_progress import wait_deployed
 
     services = services_of(client, stack)
     named = [_find(services, stack, name) for name in names]
@@ -103,7 +104,7 @@ def restart(client: Client, detach: bool, quiet: bool, stack: str, names: tuple[
             if not is_dry:
                 fmt.show_warnings(answer)
     if not detach:
-        check(wait_deployed(client, ids, timeout_s=None, quiet=quiet))
+        check(client, wait_deployed(client, list(ids), timeout_s=0, quiet=quiet))
 
 
 def _is_job(service: "Service") -> bool:
