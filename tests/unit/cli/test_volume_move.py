@@ -32,7 +32,7 @@ class Daemon:
         self.reports: list[Any] = []
         self.is_gone = False
 
-    def open(self, method: str, path: str, query: object, body: object) -> "Daemon":
+    def open(self, method: str, path: str, query: object, body: object, **_: object) -> "Daemon":
         self.asked.append((method, path, query))
         return self
 

@@ -103,7 +103,7 @@ async def test_a_hanging_backup_gives_way_to_a_restore(disks, nodes):
     hanging = asyncio.get_running_loop().create_task(nodes.run("db"))
     await asyncio.sleep(60)
     assert await nodes.restore("db") == ""
-    assert (disks.on[home]["data"], disks.on[home]["data.before-restore"]) == (saved, newer)
+    assert (disks.found["data"], disks.on[home]["data.before-restore"]) == (saved, newer)
     assert "stopped for the move or restore" in await hanging
     assert nodes.why() == set()
 
@@ -156,15 +156,14 @@ async def test_another_stack_gets_the_data_but_no_foreign_version_by_mistake(dis
     await nodes.enable()
     await nodes.run()
     [saved] = nodes.of("shop_data")
-    staging = await disks.create("test_db", "test_data", labels={STACK: "test"})
+    await disks.create("test_db", "test_data", labels={STACK: "test"})
     with pytest.raises(NotFound, match="no backup of test_data"):
         await nodes.restore("test_db")
     await nodes.run("test")
     with pytest.raises(NotFound, match="has no version"):
         await nodes.restore("test_db", version=saved.id)
-    [home] = disks.where(staging)
     assert await nodes.restore("test_db", source="shop") == ""
-    assert disks.on[home]["test_data"] == nodes.contents[saved.id]
+    assert disks.found["test_data"] == nodes.contents[saved.id]
 
 
 async def test_a_role_reaches_only_its_stack_and_no_credentials(disks, nodes):
@@ -369,7 +368,7 @@ async def test_a_volume_on_a_file_server_does_not_block_a_restore(disks, nodes):
     assert await nodes.restore("db") == ""
     assert [one.snapshot.name for one in nodes.done(actions.RESTORE)[0].volumes] == ["data"]
     disks.mounted[other(home)].clear()
-    await disks.rest()
+    await disks.connect(other(home))
     for name in ("db", "data"):
         with pytest.raises(Conflict, match=r"need volume wal, .* create it on"):
             await nodes.restore(name, to=other(home))

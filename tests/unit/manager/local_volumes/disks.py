@@ -54,6 +54,7 @@ class Disks:
         self.marks: dict[str, dict[str, VolumeMark]] = {node: {} for node in NODES}
         self.mounted: dict[str, set[str]] = {node: set() for node in NODES}
         self.newest: dict[str, int] = {}  # volume -> the content that its next task has to find
+        self.found: dict[str, int | None] = {}  # volume -> the content that its last task found
         self.stale: list[str] = []  # starts with empty or older files
         self.report_s = 0.01  # how long the leader has to wait for a node's inventory
         self.refuses: Callable[[VolumeRequest], bool] = lambda _: False
@@ -99,6 +100,7 @@ class Disks:
             if mount.type == "volume" and name and not mount.read_only:
                 if disk.get(name) != self.newest.get(name):
                     self.stale.append(f"{name} on {task.node_id}")
+                self.found[name] = disk.get(name)
                 disk[name] = self.newest[name] = next(self._numbers)
         self._changed.set()
 

@@ -25,6 +25,7 @@ from manager.restores.empty_restores import Sizes, refused
 from manager.restores.front import Restores
 from manager.restores.request import RestoreRequest
 from manager.volume_backups.before_commands import BeforeCommands
+from tests.support import build
 from tests.support.fake_agents import until
 from tests.support.memory_proposer import LoopClock
 from tests.unit.manager.local_volumes.test_volume_moves import Moving, said_by
@@ -375,3 +376,13 @@ async def test_no_service_stops_for_a_volume_that_cannot_be_replaced(cluster: Re
     cluster.moving.volumes.add("n1", "logs", swap_obstacle="container shell runs")
     with pytest.raises(Conflict, match="cannot restore volume logs on n1: container shell runs"):
         await cluster.restores.prepare(RestoreRequest(name="db"))
+
+
+async def test_no_service_stops_without_room_for_files_like_the_present(cluster: Restoring) -> None:
+    service = await cluster.service()
+    cluster.moving.volumes.free_bytes, cluster.moving.volumes.is_slow = 999, True
+    with pytest.raises(Conflict, match=r"nothing was stopped.*shoal service scale db=0"):
+        await cluster.restore()
+    await cluster.world.update(service, mode=build.service(replicas=0).spec.mode)
+    await cluster.restore()
+    assert cluster.files()["data"] == 7
