@@ -16,6 +16,7 @@ from common.model.backups import (
     Uncovered,
 )
 from common.model.base import ZERO_TIME
+from common.model.caller import restricted_caller
 from common.model.service import Service
 from common.model.task import ContainerSpec, Task
 from common.model.volume import CopyState, VolumeCopy, VolumeRecord, origin_of
@@ -200,6 +201,8 @@ def _other_copies(view: View, record: VolumeRecord) -> Uncovered | None:
     copies = [copy for copy in records.existing(record) if copy.node_id != saved]
     if record.is_path or not copies:
         return None
+    if (caller := restricted_caller()) and not caller.has_stack(users.stack_with(view, record)):
+        return None  # the inventories of nodes name the volumes of all stacks
     services, where = users.services_of(view, record.id), names_of(copies)
     # Without backups, `why` speaks only of what enabling them would cover, and of services' data.
     is_wanted = plan_of(view) is None or _has_job(services)

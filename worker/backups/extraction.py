@@ -22,6 +22,8 @@ from worker.backups.snapshot_tags import path_of
 from worker.backups.sparse_files import Entry, put_file
 from worker.volumes.path_replacement import with_journals
 
+_XATTRS = ("user.*", "system.*", "security.capability")  # others need CAP_SYS_ADMIN
+
 
 async def room_for(restic: Restic, snapshot: Snapshot, path: str = "") -> int:
     """Return the bytes that `extract` needs. Raises NotFound if the snapshot lacks `path`."""
@@ -71,7 +73,15 @@ async def extract(restic: Restic, snapshot: Snapshot, target: Path, path: str = 
     work = Path(await run_in_thread_shielded(tempfile.mkdtemp, "", ".restore-", target.parent))
     try:
         arguments = ["restore", "--target", "/restore", *filters, "--", snapshot.id]
-        await restic.write(arguments, bind(work, "/restore", writable=True), snapshot.size)
+        mount = bind(work, "/restore", writable=True)
+        try:
+            await restic.write(arguments, mount, snapshot.size)
+        except failures.ResticFailed as error:
+            if error.cause is not failures.XATTR:
+                raise
+            # Earlier versions of restic lack this option, and skip such attributes by themselves.
+            arguments[1:1] = (f"--include-xattr={pattern}" for pattern in _XATTRS)
+            await restic.write(arguments, mount, snapshot.size)
         for file in sparse:
             await _extract_sparse(restic, snapshot, file, work)
         await run_in_thread_shielded(_take_out, work, snapshot, path, target)

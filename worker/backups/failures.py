@@ -44,6 +44,10 @@ DAMAGED = Cause(
 UNDELETED = Cause(
     "", "the repository {} has not deleted old versions: give its credentials the right to delete"
 )
+XATTR = Cause(
+    r"xattr\.LSet .*operation not permitted",
+    "a file in the repository {} has an extended attribute that cannot be restored",
+)
 # The first that matches counts: restic asks "Is there a repository…" after most other errors.
 _CAUSES = (
     Cause(
@@ -100,6 +104,7 @@ _CAUSES = (
     AWAY,
     DAMAGED,
     MISSING,
+    XATTR,
 )
 UNKNOWN = Cause("", "restic has failed with the repository {}")
 

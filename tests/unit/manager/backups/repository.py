@@ -33,6 +33,7 @@ class Nodes:
     def __init__(self, disks):
         self.disks, self.store, self.clock = disks, disks.world.store, LoopClock()
         self.snapshots, self.contents, self.sizes = [], {}, {}
+        self.ages, self.failures = {}, {}  # by volume, and by action
         self.tasks, self.commands = [], []
         self.error, self.hangs, self.writing = "", set(), 0
         self._numbers = itertools.count(1)
@@ -70,6 +71,8 @@ class Nodes:
         return VolumeReply(request_id="", is_done=True, backup=self._do(node_id, task))
 
     def _do(self, node_id, task):
+        if failure := self.failures.get(task.action):
+            return BackupResult(failure=failure, error=failure)
         disk, new, refused = self.disks.on[node_id], [], {}
         if task.action == actions.SAVE:
             for volume in task.volumes:
@@ -86,7 +89,9 @@ class Nodes:
         elif task.action == actions.FORGET:
             self.snapshots = [one for one in self.snapshots if one.id not in task.snapshot_ids]
         found = self.snapshots if task.action == actions.LIST else new
-        return BackupResult(snapshots=tuple(found), refused=refused, repository_id="r")
+        return BackupResult(
+            snapshots=tuple(found), refused=refused, repository_id="r", ages=self.ages
+        )
 
     def _add(self, task, volume, content):
         snapshot = Snapshot(
