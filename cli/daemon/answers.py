@@ -86,6 +86,7 @@ class Engine(TypedDict, total=False):
 class NodeDescription(TypedDict, total=False):
     Hostname: str
     Engine: Engine
+    Resources: dict[str, int]
     TLSInfo: dict[str, str]
 
 
