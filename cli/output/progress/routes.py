@@ -68,9 +68,9 @@ def show_routes(routes: list[Shown], certificates: Mapping[str, str]) -> None:
         elif route.get("PasswordSecret"):
             text += " with its password"
         if (status := route.get("Status")) and not route.get("Redirect"):
-            check = route["Check"]
+            check = route.get("Check", "")
             where = "" if check in ("", CHECK_OFF) else f" at {check_path(route['Path'], check)}"
-            if route["Maintenance"]:
+            if route.get("Maintenance"):
                 text = f"WARNING: {scheme}://{route['Name']} is in maintenance"
             elif status >= 500 and check != CHECK_OFF:
                 text = f"WARNING: {scheme}://{route['Name']} fails"
