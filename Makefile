@@ -47,9 +47,10 @@ fmt: setup ## format the code, and correct what ruff can correct
 	@$(BIN)/ruff check --fix --quiet . ; $(BIN)/ruff format --quiet .
 
 .PHONY: lint
-lint: setup ## ruff and mypy --strict
+lint: setup ## ruff, mypy --strict, and no matching of messages
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check --quiet .
+	$(BIN)/python -m tests.support.text_matches
 	$(BIN)/mypy
 
 .PHONY: check
