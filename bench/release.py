@@ -233,7 +233,7 @@ def check_tools(buildx: Path | None) -> None:
     """Exit with a message if something is missing."""
     if os.geteuid():
         sys.exit("run this benchmark as root")
-    for program in ("busybox", "haproxy", "sshd", "dockerd", *filter(None, [buildx])):
+    for program in ("busybox", "haproxy", "sshd", "dockerd", *([str(buildx)] if buildx else [])):
         if not shutil.which(program):
             sys.exit(f"{program} is missing: install it; CONTRIBUTING.md says how")
     if not NEWEST.exists():

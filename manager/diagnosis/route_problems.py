@@ -12,7 +12,7 @@ from common.model.node import Node
 from common.model.remedy import OR, Words, command
 from common.model.service import Service
 from common.model.task import Task, TaskState
-from common.protocol.http_probe import RESPONSE_S
+from common.probes.http_probe import RESPONSE_S
 from manager.diagnosis.advice import listed, update
 from manager.diagnosis.problems import REASONS_MAX, Problem
 from manager.routes import proxy_service

@@ -15,7 +15,7 @@ from common.model.base import Model
 from common.model.node import Node, NodeState
 from common.model.service import Service
 from common.model.task import Task, TaskState
-from common.protocol import http_probe
+from common.probes import http_probe
 from common.wire import transports
 from manager.routes import proxy_service
 from manager.routes.listing import ServiceRoute, named_secret

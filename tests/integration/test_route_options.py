@@ -23,7 +23,7 @@ from common.model import routes
 from common.model.certificates import ACCOUNT_ID, PROBE_PATH, AcmeAccount, Certificate
 from common.model.secret import Secret, SecretSpec
 from common.model.service import Service
-from common.protocol import http_probe
+from common.probes import http_probe
 from lab.routes import ask, certificate
 from manager.routes import proxy_service, status
 from manager.routes.listing import routes_of

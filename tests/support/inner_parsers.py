@@ -24,7 +24,7 @@ from common.errors import ShoalError
 from common.model import project_mounts
 from common.model.service import Service, ServiceSpec
 from common.model.task import Task, TaskSpec, TaskState, TaskStatus
-from common.protocol import http_probe
+from common.probes import http_probe
 from common.wire import frames
 from manager.raft import keyring, snapshot_file
 from manager.raft import message as raft

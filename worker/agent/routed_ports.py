@@ -7,12 +7,13 @@ from collections.abc import Collection, Iterable
 from ipaddress import IPv4Address, IPv4Interface
 from pathlib import Path
 
-from common.model import port_wait, routes
+from common.model import routes
 from common.model.task import Task
 from worker.agent import sockets
 from worker.agent.sockets import Socket
 from worker.network.sandbox.route_redirect import redirect
 from worker.network.sandbox.rules import RESOLVER
+from worker.proxy import port_wait
 
 
 def route_address(task: Task) -> IPv4Interface | None:

@@ -19,7 +19,6 @@ from common import volume_wait
 from common.asyncio_tasks import race
 from common.clock import Clock
 from common.errors import PortTaken, ShoalError, Unavailable, describe, reason_of
-from common.model import port_wait
 from common.model.extension_labels import ROUTE
 from common.model.task import ContainerStatus, Task, TaskState, TaskStatus
 from common.protocol.timing import retries
@@ -32,6 +31,7 @@ from worker.agent.task_states import ObservedContainer, Step, ending, exit_reaso
 from worker.agent.timing import HANGS_S, poll, poll_s
 from worker.agent.volume_fence import VolumeFence
 from worker.engine.slots import Slots
+from worker.proxy import port_wait
 
 log = logging.getLogger(__name__)
 

@@ -23,7 +23,7 @@ from common.backoff import Backoff
 from common.errors import Unavailable
 from common.model.routes import PROXY
 from common.model.task import Task
-from common.protocol.http_probe import Response
+from common.probes.http_probe import Response
 from common.protocol.routes import RouteChange, RouteEntry
 from common.waiting import wait_set
 from worker.lasting_failures import LastingFailures

@@ -14,8 +14,8 @@ from common.asyncio_tasks import run_in_thread_shielded
 from common.errors import Invalid
 from common.model import route_label, routes
 from common.model.extension_labels import ROUTE
-from common.protocol import http_probe
-from common.protocol.http_probe import Response
+from common.probes import http_probe
+from common.probes.http_probe import Response
 from common.protocol.routes import RouteEntry
 from worker.network.netns import NamespaceHelper
 from worker.proxy.haproxy_config import CONNECT_S

@@ -5,7 +5,7 @@ import datetime as dt
 import pytest
 from msgspec.structs import replace
 
-from common.model import port_wait, routes
+from common.model import routes
 from common.model.access import AccessRole, Caller
 from common.model.base import Annotations
 from common.model.caller import acting_as
@@ -20,6 +20,7 @@ from manager.diagnosis.problems import all_problems, manager_problems
 from manager.history.timeline import Timeline
 from tests.support import build
 from tests.support.memory_proposer import START, memory_store
+from worker.proxy import port_wait
 
 
 async def problems(*objects, managers=()):

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from common.ids import Ids
-from common.model import extension_labels, port_wait
+from common.model import extension_labels
 from common.model.cluster import ClusterSpec, TaskDefaults
 from common.model.mounts import Mount
 from common.model.network import Network
@@ -35,6 +35,7 @@ from manager.store.store import View
 from tests.support import build
 from tests.support.fake_agents import running, until
 from tests.unit.manager.orchestrator.conftest import World
+from worker.proxy import port_wait
 
 FAST = UpdateConfig(parallelism=1, monitor=SECOND // 2)
 

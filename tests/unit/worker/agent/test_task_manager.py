@@ -11,7 +11,6 @@ import pytest
 from msgspec.structs import replace
 
 from common.errors import Unavailable
-from common.model import port_wait
 from common.model.base import Annotations
 from common.model.task import Task, TaskState, TaskStatus
 from common.protocol.timing import WORK_S
@@ -22,6 +21,7 @@ from tests.support.memory_proposer import LoopClock
 from worker.agent.task_manager import TaskManager, remove_leftover
 from worker.agent.volume_fence import VolumeFence
 from worker.engine.slots import Slots
+from worker.proxy import port_wait
 from worker.proxy.status_check import BadResponse
 
 TASK = build.task(state=TaskState.ASSIGNED)

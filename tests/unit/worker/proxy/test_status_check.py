@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from common.protocol import http_probe
-from common.protocol.http_probe import Response
+from common.probes import http_probe
+from common.probes.http_probe import Response
 from common.protocol.routes import RouteEntry
 from worker.proxy.status_check import find_regression
 

@@ -1,0 +1,1 @@
+"""Probes that the leader and the nodes both send to the applications."""
