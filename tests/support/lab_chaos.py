@@ -27,7 +27,7 @@ from lab.machine import DaemonEnded, Machine
 from lab.namespaces import LabError
 from lab.scenario import CLIENT, PORT, SERVICE, Answers, Scenario
 from tests.support import lab_faults
-from tests.support.lab_users import Clerk, Operator, Owner, User
+from tests.support.lab_users import Clerk, Operator, Owner, Resident, User
 from tests.support.lab_volumes.user import VolumeUser
 
 STORM = "storm"
@@ -163,6 +163,8 @@ class Chaos:
         operator = Operator(*given(), replicas=self.replicas, version=self.version)
         owner = Owner(*given(), stack=f"data{self._stacks}")
         users = [Clerk(*given()), operator, owner]
+        resident = Resident(*given())
+        resident.start()
         owner.deploy()
         self._check([owner])
         over = threading.Event()
@@ -176,8 +178,8 @@ class Chaos:
             each.result()
         self.replicas, self.version = operator.replicas, operator.version
         self._converge(self.cluster.machines)
-        self._check(users)
-        for user in users:
+        self._check([*users, resident])
+        for user in (*users, resident):
             user.clean_up()
 
     def hiccups(self) -> None:

@@ -161,6 +161,37 @@ class Clerk(User):
             self._remove()
 
 
+class Resident(User):
+    """Keeps standalone containers with the policy unless-stopped, also on an attachable overlay."""
+
+    NETWORKS = ("bridge", "residents")
+
+    def start(self) -> None:
+        overlay = {"Name": "residents", "Driver": "overlay", "Attachable": True}
+        self._managers[0].api.post("/networks/create", overlay)
+        for machine, network in itertools.product(self._story.cluster.machines, self.NETWORKS):
+            body = {
+                "Image": images.web_name(1),
+                "Healthcheck": {"Test": ["NONE"]},
+                "HostConfig": {"NetworkMode": network, "RestartPolicy": {"Name": "unless-stopped"}},
+            }
+            machine.api.post("/containers/create", body, name=f"on-{network}")
+            machine.api.post(f"/containers/on-{network}/start")
+
+    def wrong(self) -> list[str]:
+        return [
+            f"container on-{network} of {machine.name} does not run: {state}"
+            for machine, network in itertools.product(self._story.cluster.machines, self.NETWORKS)
+            for state in [machine.api.get(f"/containers/on-{network}/json")["State"]]
+            if state["Status"] != "running"
+        ]
+
+    def clean_up(self) -> None:
+        for machine, network in itertools.product(self._story.cluster.machines, self.NETWORKS):
+            machine.api.delete(f"/containers/on-{network}", force=1)
+        self._insist("remove network residents", lambda one: one.api.delete("/networks/residents"))
+
+
 class Operator(User):
     """Scales and updates the demo's service, and drains nodes."""
 
