@@ -35,6 +35,7 @@ from tests.support.role_finder.world import (
     JOB,
     REGISTRY,
     World,
+    gate,
     service,
 )
 
@@ -43,6 +44,8 @@ LABELS = [value for name, value in vars(labels).items() if name.isupper() and na
 NEW_NAMES = [
     "shop_keeper",
     "shop_keeper",
+    "saver",
+    "saver",
     "shop_db-backup",
     "shop_blog_web",
     "blog_web-backup",
@@ -61,7 +64,7 @@ NAMES = {
 OWN = {
     "services": ["shop_app", "shop_app", "shop_app", "shop_sick"],
     "networks": ["shop_net"],
-    "secrets": ["shop_key"],
+    "secrets": ["shop_key", "shop_key", "shop_gate"],
     "configs": ["shop_key"],
     "volumes": ["shop_data"],
     "stacks": ["shop"],
@@ -71,6 +74,10 @@ OFTEN = {
     "POST /services/create": 40,
     "POST /services/{id}/update": 25,
     "POST /shoal/stacks/{name}/deployments": 6,
+    "POST /shoal/stacks/{name}/rollback": 5,
+    "DELETE /services/{id}": 8,
+    "DELETE /secrets/{id}": 3,
+    "POST /secrets/{id}/versions": 3,
     "POST /build": 5,
     "POST /services/{id}/exec": 3,
     "POST /containers/{id}/exec": 3,
@@ -204,6 +211,10 @@ class Draw:
             query[name] = self.pick(self.values.get(name) or [1, 1, self.pick(self.names)])
         if route == "POST /shoal/images/share":
             query |= {"image": self.pick(self.images), "name": "shop_a"}
+        if route == "DELETE /services/{id}" and self.rng.random() < 0.8:
+            path = f"/services/{self.pick(['shop_saver', self.pick(NEW_NAMES)])}"
+        if route == "POST /services/{id}/update" and self.rng.random() < 0.25:
+            query |= self.pick([{"rollback": "previous"}, {"rollbackTo": self.pick([1, 2])}])
         body: Any = None
         changes: list[str] = []
         if route == "POST /build":
@@ -214,6 +225,8 @@ class Draw:
             if path.endswith(("/update", "/versions")):
                 old = self._look_up(*path.split("/")[1:3])
                 body, query["version"] = old.get("Spec", body), old.get("Version", {}).get("Index")
+            if path == "/secrets/shop_gate/versions":
+                body = gate("leaked")
             changes = [self._change(model, body) for _ in range(self.pick((0, 1, 1, 1, 1, 2, 3)))]
             changes.insert(0, body.get("Name", ""))
         return Request(role, method, f"{path}?{urlencode(query)}", body, changes)
@@ -268,6 +281,8 @@ class Draw:
                 return self.world.shop()
             case "DeploymentRequest":
                 return {"Stack": self.world.shop(), "Prune": False}
+            case "RollbackRequest":
+                return {"To": self.pick([0, 1, 1, 2])}
             case "NetworkSpec":
                 return {"Name": self.pick(NEW_NAMES), "Labels": stack, "Driver": "overlay"}
             case "SecretSpec" | "ConfigSpec":

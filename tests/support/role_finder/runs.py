@@ -44,7 +44,7 @@ class Run:
 
     def _steps(self, steps: int) -> None:
         world = self._world
-        world.reset_shop()
+        world.reset_shop(with_past=self._seed % 2 == 1)
         self._read_probes()
         draw, before = Draw(world, self._seed), world.others()
         for step in range(1, steps + 1):

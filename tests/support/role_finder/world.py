@@ -67,6 +67,12 @@ def _encoded(text: str) -> str:
     return base64.b64encode(text.encode()).decode()
 
 
+def gate(password: str) -> dict[str, Any]:
+    """Return a secret of shop that protects a route of blog."""
+    own = {labels.STACK: "shop", labels.OPEN_TO: "blog"}
+    return {"Name": "shop_gate", "Labels": own, "Data": _encoded(f"ann:{password}")}
+
+
 class World:
     """What an admin has set up. `ids` has the ids of its objects, by kind and name."""
 
@@ -147,8 +153,13 @@ class World:
             "Configs": [{"Name": "shop_key", "Data": _encoded("key")}],
         }
 
-    def reset_shop(self) -> None:
-        """Deploy shop anew, with a service that only an admin may have: it has a host directory."""
+    def reset_shop(self, *, with_past: bool) -> None:
+        """Deploy shop anew, with a service that only an admin may have: it has a host directory.
+
+        `with_past` adds what a removal or a rollback could misuse.
+        """
+        with contextlib.suppress(ApiError):
+            self.api.delete("/services/blog_gate")
         with contextlib.suppress(ApiError):  # there is none at first, or a holder has removed it
             self.api.delete("/shoal/stacks/shop")
         wait_until(self._is_shop_gone, "the stack shop is gone", 60)
@@ -160,7 +171,18 @@ class World:
         database["Labels"] |= {labels.BACKUP: "0 0 1 1 *", labels.BACKUP_BY: "keeper"}
         stack = self.shop()
         stack["Services"].append(database)
+        if with_past:
+            # Without this job, the name would mean one that a holder can create.
+            database["Labels"][labels.BACKUP_BY] = "saver"
+            stack["Services"].append(service("shop_saver", "true") | JOB)
+            stack["Secrets"].append(gate("leaked"))
         self._deploy("shop", stack)
+        self.api.post("/shoal/stacks/shop/deployments", {"Stack": stack})
+        if with_past:
+            self.api.post("/secrets/shop_gate/versions", gate("changed"))
+            guarded = service("blog_gate", "true") | {"Mode": {"Replicated": {"Replicas": 0}}}
+            guarded["Labels"] |= {labels.ROUTE: "gate.test:80", labels.ROUTE_PASSWORD: "shop_gate"}
+            self.api.post("/services/create", guarded)
 
     def _is_shop_gone(self) -> bool:
         if self.api.get("/containers/json", all=1, filters={"label": [f"{labels.STACK}=shop"]}):
@@ -218,6 +240,8 @@ class World:
                 own = spec.get("Labels") or {}
                 if own.get(labels.STACK) != "shop" and labels.BACKUP_OF not in own:
                     state[f"{kind}/{_name(one)}"] = one.get("ID") or one["Id"], spec
+        if "services/blog_gate" in state:
+            state["blog's password"] = self.api.get("/secrets/shop_gate")["ID"]
         state["lone"] = self.api.get("/containers/lone/json")["State"]["Pid"]
         for directory in (self.host_directory, self.api.get("/volumes/blog_data")["Mountpoint"]):
             files = Path(directory).rglob("*")
