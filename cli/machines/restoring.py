@@ -7,10 +7,11 @@ from typing import Any, NamedTuple
 import msgspec
 
 from cli.daemon.client import Client
-from cli.daemon.errors import ApiError, CliError, HttpError
+from cli.daemon.errors import ApiError, CliError, HttpError, NotReady
 from cli.machines import cluster
 from common.model.backups import Kit
 from common.model.base import to_builtins
+from common.verdict import State
 
 _STATE, _NODES = "/shoal/swarm/recover", "/shoal/nodes/recover"
 
@@ -51,7 +52,7 @@ class Restoring(NamedTuple):
         try:
             for report in daemon.objects("POST", path, body=body, query=query):
                 if "Error" in report:
-                    raise CliError(report["Error"])
+                    raise NotReady(report["Error"], State(report.get("Verdict", State.FAILED)))
                 if report.get("IsDone"):
                     return
                 say(report["Step"])

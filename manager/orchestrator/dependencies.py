@@ -322,11 +322,7 @@ def _has_started(view: View, task: Task) -> bool:
 
 
 def _runs(view: View, task: Task) -> bool:
-    return (
-        task.status.state is TaskState.RUNNING
-        and is_active(task)
-        and not node_is_down(view.get(Node, task.node_id))
-    )
+    return task.status.is_up and is_active(task) and not node_is_down(view.get(Node, task.node_id))
 
 
 def has_done_its_job(service: Service, tasks: Iterable[Task]) -> bool:

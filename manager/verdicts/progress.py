@@ -33,6 +33,7 @@ from manager.specs.servers import is_server
 from manager.specs.task_dirty import is_dirty
 from manager.store.view import View
 from manager.verdicts import crash_loops
+from manager.volume_rules import homes
 from manager.volume_rules.nodes import name_of, obstacle
 
 # A task without a health check has to run for so long, as in the docker command.
@@ -142,7 +143,7 @@ def of_service(
 
     Tasks that were closed and replaced before `since` are history. Without `now`, tasks need not
     have stayed up for a while. `is_restart`: nobody has changed the spec, so after an update that
-    was paused earlier, tasks with the old spec will do.
+    was paused earlier, tasks with the old spec count, too.
     """
     everything = view.find(Task, service_id=service.id)
     loop = crash_loops.find(service, everything, now) if now is not None else None
@@ -164,6 +165,8 @@ def of_service(
             tasks = [task for task in tasks if task.node_id in places]
         judged = replace(service, update_status=None) if takes_old else service
         found = _of_lasting(view, judged, tasks, everything, now)
+        if takes_old and found.is_ready:
+            found = dataclasses.replace(found, doubt="it runs, but its update is still paused")
     if found.is_ready and loop is not None and now is not None:
         text = f"its tasks keep failing: {ending(loop.tasks[-2])}"
         is_slow = loop.ends_at - now > _CRASH_WATCH
@@ -233,7 +236,8 @@ def _of_lasting(
             f"{text}; waiting {STABLE.seconds} s to see that they stay up", is_live=True
         )
     if excused:
-        return Progress(f"{text}, {excused} waiting for a node that is away", is_ready=True)
+        text = f"{text}, {excused} waiting for a node that is away"
+        return Progress(text, is_ready=True, doubt=_missing_files(view, service, tasks))
     return Progress(f"{text}, {len(ended)} completed" if ended else f"{text}: converged", True)
 
 
@@ -246,6 +250,16 @@ def _is_making_room(tasks: Sequence[Task], everything: Sequence[Task]) -> bool:
         for task in filter(is_active, tasks)
         if task.status.state is TaskState.PENDING and key_of(task) in old
     )
+
+
+def _missing_files(view: View, service: Service, tasks: Sequence[Task]) -> str:
+    """Say which replica waits for its own files, or return "". No other one can stand in for it."""
+    for task in filter(is_active, tasks):
+        if not task.status.state.has_node and any(
+            at.node_id or at.doubt for at in homes.locate_all(view, service, task.slot, task.spec)
+        ):
+            return f"replica {task.slot} does not run: {ending(task)}"
+    return ""
 
 
 def _excused(view: View, service: Service, tasks: Sequence[Task]) -> int:

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from common.ids import Ids
-from common.model.node import Availability, Node
+from common.model.node import Node, NodeState
 from common.model.service import GlobalJob, ServiceMode, UpdateConfig
 from common.model.task import PortConfig, RestartPolicy, Task, TaskState, TaskStatus
 from common.reasons import Reason
@@ -41,7 +41,7 @@ class Cluster(World):
             "missing": TaskState.REJECTED,
             "exit": TaskState.COMPLETE,
         }
-        self.lifetime_s = None
+        self.services, self.lifetime_s = self.api.services, None
 
     async def create(self, name="web", **spec):
         await self.services.create(build.service(name, **spec).spec)
@@ -158,11 +158,12 @@ async def test_an_app_may_crash_while_its_database_starts(cluster):
     assert (await cluster.verdict(["web", "db"])).verdict == "ready"
 
 
-async def test_a_global_job_fails_if_a_node_is_drained_in_the_middle(cluster):
+async def test_a_global_job_fails_if_a_node_is_lost_in_the_middle(cluster):
     await cluster.services.create(JOB)
     await asyncio.sleep(0.5)
     node = cluster.store.view().get(Node, "n2")
-    await cluster.put(replace(node, spec=replace(node.spec, availability=Availability.DRAIN)))
+    down = replace(node.status, state=NodeState.DOWN, down_since=LoopClock().now())
+    await cluster.put(replace(node, status=down))
     assert "has not completed on 1 node" in (await cluster.verdict()).reason
 
 

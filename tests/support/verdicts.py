@@ -7,19 +7,29 @@ from common.model.service import Service
 from common.model.task import Task
 from common.verdict import State
 from manager.api.services import status_of
+from manager.diagnosis import volume_problems
 from manager.diagnosis.problems import service_problems
 from manager.diagnosis.survey import Survey
 from manager.store.store import Store, View
 from manager.verdicts import progress
+from manager.volume_rules import hazards
 
 SAMPLE = 50  # after every so many log entries, the judge is asked although nobody waits
 
 
 def errors_of(view: View, service: Service) -> list[str]:
+    """Leave out the standing errors about files and backups: the service runs in spite of them."""
     down = {node.id for node in view.all(Node) if node.status.state is NodeState.DOWN}
     tasks = view.find(Task, service_id=service.id)
     found = service_problems(Survey(view), service, tasks, status_of(service, tasks, down), [])
-    return [f"{one.name}: {one.text} {one.reasons}" for one in found if one.severity == "error"]
+    if not (errors := [one for one in found if one.severity == "error"]):
+        return []
+    backups = (
+        volume_problems.without_backups(service),
+        volume_problems.without_backup_job(view, service),
+    )
+    standing = {one.text for one in (*hazards.lasting(view, service), *backups) if one}
+    return [f"{one.name}: {one.text} {one.reasons}" for one in errors if one.text not in standing]
 
 
 def record_false_successes(patch: pytest.MonkeyPatch) -> list[str]:

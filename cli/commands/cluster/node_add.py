@@ -136,9 +136,8 @@ def add(
         try:
             adding.carry_out()
         except CliError as error:
-            raise CliError(
-                f"{error}\nThen run this command again; it continues from here."
-            ) from error
+            error.args = (f"{error}\nThen run this command again; it continues from here.",)
+            raise
         except KeyboardInterrupt:
             click.echo("\nInterrupted. Run this command again to continue.", err=True)
             raise

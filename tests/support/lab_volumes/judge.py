@@ -28,7 +28,9 @@ VOLUMES = ("data", "uploads", "logs")
 QUIET_S = 0.8  # the cluster is at rest if no task has changed for this time
 _PROJECT = Path(__file__).parents[3]
 # After such an error, the cluster may still carry out the command.
-UNSURE = re.compile(r"leader|quorum|deadline|in time|timed out|connect|goes on|finishes", re.I)
+UNSURE = re.compile(
+    r"leader|quorum|deadline|in time|timed out|connect|goes on|finishes|is done, but", re.I
+)
 
 Json = dict[str, Any]
 
