@@ -102,7 +102,7 @@ class Names:
         self._tasks |= {task["ID"]: task for task in tasks}
 
     def learn_deleted(self, node_id: str, service_id: str, task_id: str, name: str) -> None:
-        task = {"Name": name, "NodeID": node_id, "ServiceID": service_id}
+        task: Any = {"Name": name, "NodeID": node_id, "ServiceID": service_id}
         self._tasks.setdefault(task_id, task | {"Status": {"State": "ended"}})
 
     def __call__(self, task_id: str) -> str:

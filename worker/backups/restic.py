@@ -181,7 +181,7 @@ class Restic:
         """Remove the snapshots `ids` if they exist, and the unfinished ones of a plan."""
         listing = await self._list()
         marked = tuple(id for one in listing for id in one.finishes)
-        unwanted, finished, foreign = [], [], []
+        unwanted, finished, foreign = [], list[str](), []
         for one in listing:
             if (ours := snapshot_of(one)) is None:
                 continue
