@@ -93,7 +93,9 @@ def test_a_backup_restores_a_cluster_that_lost_all_managers(
     assert b"managers of this cluster still run" in refused.stderr
     assert new.api.get("/info")["Swarm"]["LocalNodeState"] == "inactive"
 
-    cluster.each(lambda machine: machine.kill(), managers)
+    cluster.each(lambda machine: machine.kill(), managers[1:])
+    assert shoal(first, "swarm", "backup-key", "--quiet").stdout.decode().strip() == key
+    first.kill()
     wait_until(
         lambda: shoal(new, "swarm", "restore", "--dry-run", *given, check=False).returncode == 0,
         "the worker has noticed the loss",
