@@ -93,9 +93,9 @@ def test_daily_work_over_ssh_and_with_a_role(cluster: Cluster) -> None:
     shell.run("shoal stack exec shop db sh -c 'exit 7'", 7)
     shell.run("mv bare/one bare/two; shoal stack deploy --resolve-image never shop")
     shell.run("shoal stack exec shop web /busybox test -e /two -a ! -e /one")
-    assert [one["Type"] for one in via.api.get("/system/df")["BuildCache"]].count(KEPT) == 1
+    assert [one["Type"] for one in via.api.get("/v1.44/system/df")["BuildCache"]].count(KEPT) == 1
     via.api.post("/build/prune")
-    assert KEPT not in str(via.api.get("/system/df"))
+    assert KEPT not in str(via.api.get("/v1.44/system/df"))
     copy_both_ways(shell, "by_ssh")
     use_database(shell, "by_ssh")
 

@@ -207,3 +207,18 @@ async def test_a_move_fails_if_tasks_crash_just_after_their_start(cluster, lifet
     startup = Startup(cluster.store, LoopClock(), None)
     [last] = [one async for one in startup.until_running(moved(), "move", ["web"])]
     assert "is done, but web: a task failed" in last.error if lifetime_s else last.is_done
+
+
+async def test_a_service_is_live_only_when_no_old_task_runs(cluster):
+    await cluster.create(replicas=3)
+    await cluster.verdict()
+    await cluster.change(replicas=3, image="new")
+    seen = []
+    while not seen or not seen[-1].is_ready:
+        view = cluster.store.view()
+        seen.append(progress.of_service(view, cluster.services.get("web"), LoopClock().now()))
+        if seen[-1].is_live:
+            images = [task.spec.container_spec.image for task in running(view.find(Task))]
+            assert images == ["new"] * 3
+        await asyncio.sleep(0.05)
+    assert (seen[0].is_live, seen[-2].is_live) == (False, True)
