@@ -223,6 +223,9 @@ def test_only_changed_sources_replace_tasks_whichever_manager_is_asked(project: 
     project.write("web/notes.txt", "not in the image")
     assert "built in" in project.deploy()
     assert project.inspect()["Spec"]["TaskTemplate"] == template
+    image = project.image()
+    project.deploy("--no-cache")
+    assert project.image() != image
 
 
 def test_a_build_that_fails_or_is_cancelled_changes_nothing(project: Project) -> None:

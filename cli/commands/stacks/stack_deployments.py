@@ -113,8 +113,9 @@ def follow(client: Client, stack: str, started: Started, how: Waiting) -> None:
     deployment, parts = started["Deployment"], started["Parts"]
     fmt.show_warnings(started)
     if not how.is_quiet:
-        is_new = deployment["State"] == "running"
-        same = "No spec differs; completing what does not run yet" if is_new else "Nothing differs"
+        same = "Nothing differs"
+        if deployment["State"] == "running":
+            same += f" in the specs; deployment {deployment['Number']} completes their rollout"
         show_parts(parts, same, verbose=how.verbose)
     error: CliError | None = None
     try:
