@@ -226,6 +226,8 @@ def test_a_paused_update_shows_what_changed_and_rolls_back_by_a_button(page, mac
     spec = service("api", Env=["KEPT=1", "MODE=old"]) | {"Mode": {"Replicated": {"Replicas": 1}}}
     machine.api.post("/services/create", spec)
     go(page, "services/api/spec")
+    expect(fact(page, "Env").locator("code")).to_have_text(["KEPT=••••", "MODE=••••"])
+    page.get_by_label("Show values").check()
     expect(fact(page, "Env").locator("code")).to_have_text(["KEPT=1", "MODE=old"])
     expect(fact(page, "Placement Constraints")).to_have_text("node.role==manager")
     expect(page.get_by_role("heading", level=1)).to_contain_text("1/1")
@@ -237,6 +239,7 @@ def test_a_paused_update_shows_what_changed_and_rolls_back_by_a_button(page, mac
     spec["TaskTemplate"]["ContainerSpec"] = changed
     update(machine, spec)
     page.get_by_role("link", name="Revisions").click()
+    page.locator(".revision").get_by_label("Show values").check()
     expect(fact(page, "Container Env").locator("del, ins")).to_have_text(["MODE=old", "MODE=new"])
     page.get_by_role("link", name="Tasks").click()
     expect(page.locator(".events")).to_contain_text('ne"')  # the end of the command, in an error
@@ -268,8 +271,11 @@ def test_the_rollback_of_a_service_does_what_its_dialog_shows(page, machine):
     go(page, "services/again/spec")
     page.get_by_role("button", name="Roll back").click()
     dialog = page.get_by_role("dialog")
+    dialog.get_by_label("Show values").check()
     expect(fact(dialog, "Container Env").locator("del, ins")).to_have_text(["V=2", "V=1"])
     dialog.get_by_role("button", name="Roll back").click()
+    expect(dialog).to_have_count(0)
+    page.get_by_label("Show values").check()
     expect(fact(page, "Env")).to_have_text("V=1")
 
 
@@ -326,6 +332,7 @@ def test_a_stack_shows_its_deployments_and_goes_back_after_a_failed_one(page, ma
     go(page, "stacks/site")
     expect(newest.locator("summary")).to_contain_text("3succeededRollback to 1")
     expect(page.get_by_role("row", name="site_migrate").locator(".state.good")).to_be_visible()
+    page.get_by_label("Show the file").check()
     expect(page.get_by_label("Compose file")).to_contain_text(f"{IMAGE}:1")
 
     spec = machine.api.get("/services/site_web")["Spec"]
@@ -333,9 +340,20 @@ def test_a_stack_shows_its_deployments_and_goes_back_after_a_failed_one(page, ma
     expect(page.locator(".by-hand")).to_contain_text(re.compile("since deployment 3.*site_web"))
 
 
+def test_incidents_lead_to_their_logs_and_nodes_show_their_disks(page):
+    go(page, "overview")
+    expect(page.get_by_role("img", name=re.compile(r"Disk: \d")).first).to_be_visible()
+    go(page, "timeline")
+    page.get_by_label("Period of the charts").select_option("day")
+    failure = page.locator(".incidents li").filter(has_text="broken had a task fail").last
+    failure.get_by_role("link", name="logs at that time").click()
+    expect(page.locator(".logs")).to_contain_text(HOSTILE)
+
+
 def test_a_stack_with_a_secret_from_a_file_can_be_changed(page, machine):
     secret = machine.api.get("/secrets/shop_password")
     go(page, "stacks/shop")
+    page.get_by_label("Show the file").check()
     expect(page.locator(".cm-lineNumbers")).to_contain_text("123")
     page.get_by_role("button", name="Show the plan").click()
     expect(page.locator(".outcome")).to_contain_text("Nothing differs")

@@ -49,7 +49,7 @@ PLACES = {
     "services/shop_web/spec": "shop_default",
     "services/shop_web/revisions": "Revision 1",
     "stacks": "healthy",
-    "stacks/shop": re.compile("succeeded.*open for business", re.S),
+    "stacks/shop": re.compile("succeeded.*Show the file", re.S),
     "stack-logs/shop": "open for business",
     "routes": "There are no routes",
     "nodes": "Only tasks of stack",
@@ -279,6 +279,7 @@ def test_a_refusal_is_text_in_the_editor_and_stands_out_in_the_audit_log(lab, ci
     go(ci, "stacks/shop")
     bind = json.dumps({"type": "bind", "source": f"/{HOSTILE}", "target": "/data"})
     source = STACK.replace('"data:/data"', bind)
+    ci.get_by_label("Show the file").check()
     ci.get_by_label("Compose file").fill(source)
     ci.get_by_role("button", name="Show the plan").click()
     expect(ci.get_by_role("alert")).to_contain_text(f"ci may not use a bind mount of /{HOSTILE}")

@@ -19,7 +19,7 @@ FOR_PROCESSES = ("hostname", "hosts", "resolv.conf")
 # SQLite repairs its own files. Files of seccomp (.bpf) are checked at a container's start. The
 # daemon writes mount-id again at each start. Without last-use.json, images only count as just used.
 UNNAMED = re.compile(r"config\.json|keeper\.json|journal\.db|\.bpf$|mount-id|last-use\.json")
-LOG = re.compile(r"container\.log|swarm/raft/|\.lock$")
+LOG = re.compile(r"container\.log|agent/logs/|swarm/raft/|\.lock$")
 
 
 def cut(data):

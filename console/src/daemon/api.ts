@@ -62,6 +62,20 @@ export const post = async <T>(path: string, body?: unknown, query?: Query): Prom
 export const remove = async <T>(path: string, query?: Query): Promise<T> =>
   json<T>(await request("DELETE", `/api${url(path, query)}`));
 
+/** Post a request that answers with a line for each step, and wait for the last one. */
+export async function postAndWait(path: string, query?: Query): Promise<void> {
+  const text = await (await request("POST", `/api${url(path, query)}`)).text();
+  const last = JSON.parse(text.trim().split("\n").at(-1) || "{}") as { Error?: string; IsDone?: boolean };
+  if (last.Error || !last.IsDone) throw new ApiError(0, last.Error || "the connection to the leader was lost; try again");
+}
+
+/** Like `get`, but return null if the daemon or the leader has a release without `path`. */
+export const getIfKnown = <T>(path: string): Promise<T | null> =>
+  get<T>(path).catch((error: unknown) => {
+    if (error instanceof ApiError && (error.status === 404 || error.status === 409)) return null;
+    throw error;
+  });
+
 interface StackFile {
   source: string;
   dryRun?: boolean;

@@ -32,7 +32,8 @@ export function readLog(
     const details = kind !== "containers";
     const reader = new LogReader(await hasTerminal(kind, path), details);
     if (!isOpen) return;
-    const all = { stdout: true, stderr: true, timestamps: true, details, ...query };
+    const archived = query.since === undefined ? undefined : true;
+    const all = { stdout: true, stderr: true, timestamps: true, details, archived, ...query };
     stream = openStream(
       { path: url(`${path}/logs`, all), terminal: false },
       { onData: (data) => onLines(reader.take(data)), onEnd },

@@ -92,12 +92,24 @@ export interface Happening {
   NodeID?: string;
 }
 
-/** CPU and memory use in the last hour, oldest value first. null: not measured. */
+export interface Incident {
+  Kind: string;
+  SubjectID: string;
+  Name: string;
+  /** null unless the subject is a service. */
+  Stack: string | null;
+  Start: string;
+  End: string | null;
+  Text: string;
+}
+
+/** CPU and memory use in the last hour or day, oldest value first. null: not measured. */
 export interface UsageSeries {
   End: string;
   StepSeconds: number;
   CPUs: (number | null)[];
   MemoryBytes: (number | null)[];
+  DiskBytes?: [used: number, total: number] | null;
 }
 
 export interface Port {
@@ -223,6 +235,8 @@ export interface StackSummary {
   Secrets: number;
   Configs: number;
   Source?: string;
+  /** The source with the names of variables in place of their values. */
+  Template?: string;
 }
 
 /** An object of a stack, and whether a deployment creates, updates, keeps or removes it. */
@@ -231,6 +245,9 @@ export interface StackPart {
   Action: "create" | "update" | "keep" | "remove";
   Name: string;
   Changed?: string[];
+  /** `Changed` and `Name` in the words of the compose file. */
+  Keys?: string[];
+  Title?: string;
 }
 
 /** How far a deployment is with one service. */
@@ -244,6 +261,7 @@ export interface DeploymentStep {
 
 export interface Deployment {
   Number: number;
+  Author?: string;
   CreatedAt: string;
   FinishedAt?: string | null;
   By?: string;
@@ -337,6 +355,7 @@ export interface RouteTraffic {
   Requests: number;
   Errors: number;
   LatencySeconds: number;
+  History?: [at: string, requests: number, errors: number][];
 }
 
 export interface Certificate {

@@ -1,11 +1,14 @@
 // Shows the last good backup and check of the cluster and its volumes, and what has no backup.
 
 import type { JSX } from "preact";
+import { useState } from "preact/hooks";
 import { useCluster } from "../cluster";
-import { ApiError, get } from "../daemon/api";
+import { getIfKnown, postAndWait } from "../daemon/api";
 import type { BackupOverview, Covered } from "../daemon/types";
+import { useRights } from "../rights";
 import { hrefOf } from "../route";
 import { Ago, Empty, ErrorText, State, When } from "./basics";
+import { ChangeDialog } from "./change";
 import { bytes } from "./format";
 import { useLoaded, useTicks, type Loaded } from "./load";
 import { Command } from "./remedy";
@@ -17,12 +20,7 @@ const REPOSITORY = "/repository"; // it has checks, but no backup of its own
 /** The data is null if the leader has a release before 0.4.0. */
 function useBackups(): Loaded<BackupOverview | null> {
   const { problems } = useCluster();
-  const load = (): Promise<BackupOverview | null> =>
-    get<BackupOverview>("/shoal/backups").catch((error: unknown) => {
-      if (error instanceof ApiError && (error.status === 404 || error.status === 409)) return null;
-      throw error;
-    });
-  return useLoaded(load, [problems, useTicks(RELOAD_MS)]);
+  return useLoaded(() => getIfKnown<BackupOverview>("/shoal/backups"), [problems, useTicks(RELOAD_MS)]);
 }
 
 /** Says in one quiet line that some data has no backup. */
@@ -38,7 +36,7 @@ export function BackupNote(): JSX.Element | null {
 /** Lists the backups of one stack, or all. */
 export function Backups({ stack }: { stack?: string }): JSX.Element | null {
   const { services } = useCluster();
-  const { data, error } = useBackups();
+  const { data, error, reload } = useBackups();
   if (data === null || (data === undefined && error === "")) return null;
   const own = new Set([...services.values()].filter((row) => row.Stack === stack).map((row) => row.Name));
   const covered = (data?.Covered ?? []).filter((one) => stack === undefined || one.Stack === stack);
@@ -55,6 +53,7 @@ export function Backups({ stack }: { stack?: string }): JSX.Element | null {
             {data.IsRecovering === true ? "when the restored cluster has its volumes again" : <When at={data.NextAt} />}
           </p>
           {covered.length > 0 && <CoveredTable rows={covered} />}
+          {covered.length > 0 && <Actions stack={stack} onEnd={reload} />}
         </>
       ) : (
         data !== undefined && (
@@ -77,6 +76,37 @@ export function Backups({ stack }: { stack?: string }): JSX.Element | null {
         />
       )}
     </section>
+  );
+}
+
+const ACTIONS = [
+  { path: "run", title: "Back up now", effect: "Containers that write to a volume are paused for a moment." },
+  { path: "check", title: "Check backups", effect: "The newest backups are restored into scratch space. Services do not notice." },
+];
+
+function Actions({ stack, onEnd }: { stack: string | undefined; onEnd(): void }): JSX.Element | null {
+  const [chosen, setChosen] = useState<(typeof ACTIONS)[number]>();
+  if (!useRights().may(stack === undefined ? "admin" : "deploy", stack)) return null;
+  return (
+    <>
+      <p class="buttons">
+        {ACTIONS.map((action) => (
+          <button key={action.path} type="button" onClick={() => setChosen(action)}>
+            {action.title}
+          </button>
+        ))}
+      </p>
+      {chosen !== undefined && (
+        <ChangeDialog
+          title={`${chosen.title}: ${stack ?? "everything"}`}
+          action="Start"
+          apply={() => postAndWait(`/shoal/backups/${chosen.path}`, { name: stack }).finally(onEnd)}
+          onClose={() => setChosen(undefined)}
+        >
+          <p>{chosen.effect} This can take minutes, and stops if you close the tab.</p>
+        </ChangeDialog>
+      )}
+    </>
   );
 }
 

@@ -1,6 +1,7 @@
 // Small components that most views use.
 
 import type { ComponentChildren, JSX } from "preact";
+import { useState } from "preact/hooks";
 import { span } from "./format";
 import { useTicks } from "./load";
 
@@ -90,6 +91,18 @@ export function Meter(props: { used: number; total: number; title: string }): JS
       </svg>
     </span>
   );
+}
+
+/** Returns whether the user has asked to see what may contain passwords, and the checkbox for that. */
+export function useReveal(label: string): [isShown: boolean, checkbox: JSX.Element] {
+  const [isShown, setShown] = useState(false);
+  return [
+    isShown,
+    <label class="check reveal">
+      <input type="checkbox" checked={isShown} onChange={(event) => setShown(event.currentTarget.checked)} />
+      {label}
+    </label>,
+  ];
 }
 
 /** An input that filters a list. */

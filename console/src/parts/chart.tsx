@@ -1,20 +1,33 @@
-// Shows the CPU or memory use of the last hour.
+// Shows CPU use, memory use or errors over time.
 
 import type { JSX } from "preact";
 import { useEffect, useRef, useState } from "preact/hooks";
-import type { UsageSeries } from "../daemon/types";
 import { ErrorText } from "./basics";
 import { bytes, cpus } from "./format";
 import { messageOf } from "./load";
-import type { Figure } from "./plot";
+import type { Figure, Series } from "./plot";
 
 interface Props {
   title: string;
-  series: UsageSeries;
+  series: Series;
   what: Figure;
 }
 
-/** Draws the CPU or memory values of `series` over time. */
+const FORMATS = { CPUs: cpus, MemoryBytes: bytes, Errors: String };
+
+/** Returns whether charts show the last day instead of the last hour, and the menu for that. */
+export function usePeriod(): [isDay: boolean, menu: JSX.Element] {
+  const [period, setPeriod] = useState("hour");
+  return [
+    period === "day",
+    <select class="period" aria-label="Period of the charts" value={period} onChange={(event) => setPeriod(event.currentTarget.value)}>
+      <option value="hour">Last hour</option>
+      <option value="day">Last day (peaks)</option>
+    </select>,
+  ];
+}
+
+/** Draws the values `what` of `series` over time. */
 export function UsageChart({ title, series, what }: Props): JSX.Element {
   const place = useRef<HTMLDivElement>(null);
   const [error, setError] = useState("");
@@ -23,7 +36,7 @@ export function UsageChart({ title, series, what }: Props): JSX.Element {
     let remove = (): void => {};
     async function draw(): Promise<void> {
       const { drawUsage } = await import("./plot");
-      if (isShown && place.current !== null) remove = drawUsage(place.current, series, what, what === "CPUs" ? cpus : bytes);
+      if (isShown && place.current !== null) remove = drawUsage(place.current, series, what, FORMATS[what]);
     }
     draw().catch((problem: unknown) => isShown && setError(messageOf(problem)));
     return () => {

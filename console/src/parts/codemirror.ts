@@ -16,9 +16,11 @@ const COLOURS = HighlightStyle.define([
 ]);
 const THEME = EditorView.theme({
   "&": { height: "100%" },
-  ".cm-scroller": { font: "13px/1.6 ui-monospace, monospace" },
+  ".cm-scroller": { font: "13px/20px ui-monospace, monospace" },
   ".cm-content": { caretColor: "var(--text)" },
   ".cm-gutters": { background: "var(--back)", color: "var(--quiet)", borderColor: "var(--line)" },
+  // Until the editor is scrolled into view, CodeMirror only guesses the height of its lines.
+  ".cm-lineNumbers .cm-gutterElement:not(:first-child)": { minHeight: "20px" },
   ".cm-activeLine": { background: "var(--shade)" },
 });
 

@@ -122,7 +122,7 @@ function Entry(props: {
         <small>
           {by && (
             <>
-              by <bdi>{by}</bdi>,{" "}
+              by <bdi>{deployment.Author ? `${by} (${deployment.Author})` : by}</bdi>,{" "}
             </>
           )}
           <Ago at={start} />

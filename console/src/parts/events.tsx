@@ -8,7 +8,7 @@ import { Ago, Empty } from "./basics";
 const BEFORE_MS = 10_000;
 
 /** Return a time shortly before `at`, at which the logs begin that explain the event. */
-const justBefore = (at: string): string =>
+export const justBefore = (at: string): string =>
   new Date(new Date(at).getTime() - BEFORE_MS).toISOString();
 
 export function Events(props: { events: Happening[]; showNames?: boolean }): JSX.Element {

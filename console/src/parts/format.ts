@@ -50,8 +50,14 @@ export const counted = (count: number, noun: string): string =>
   `${count} ${noun}${count === 1 ? "" : "s"}`;
 
 /** Return an image's name without registry defaults and digest. */
-export const shortImage = (image: string): string =>
+export const imageName = (image: string): string =>
   image.replace(/@sha256:.*/, "").replace(/^docker\.io\/(library\/)?/, "");
+
+/** Return `text` without the made-up registry of the images that the cluster has built. */
+export const withoutSharedHost = (text: string): string => text.replaceAll("shoal.invalid/", "");
+
+/** Return an image's name for reading; the daemon may not know it by this name. */
+export const shortImage = (image: string): string => withoutSharedHost(imageName(image));
 
 /** Return an image's name with the start of its digest, which tells two versions of one tag apart. */
 export const exactImage = (image: string): string => shortImage(image.replace(/@sha256:(.{12}).*/, "@$1"));

@@ -10,6 +10,7 @@ import { counted, localTime } from "./format";
 const FIRST = 5000; // number of last lines to request from each task at first
 const ROW = 20; // height of a line in pixels; style.css has the same value
 const AROUND = 20; // number of lines to draw above and below the visible part
+const RETRY_MS = 3000; // after a log has broken off, as at a change of the leader
 const COLOURS = 7; // number of colours for tasks; style.css defines them
 
 interface Props {
@@ -75,6 +76,7 @@ export function LogView({ heading, name, sources, from, nameOf }: Props): JSX.El
           {counted(shown.length, "line")}
           {shown.length < lines.length && ` of ${lines.length}`}
         </span>
+        {lines[0]?.time && <span>from {localTime(lines[0].time).slice(0, 19).replace("T", " ")}</span>}
         <span>time zone {Intl.DateTimeFormat().resolvedOptions().timeZone}</span>
         {hasEnded && <span>the log has ended</span>}
       </p>
@@ -88,11 +90,15 @@ const NO_LINES = { lines: [] as LogLine[], error: "", hasEnded: false };
 /** Return the last lines of the logs, or those since a time, and all new ones. */
 function useLines(sources: LogSource[], since: string): typeof NO_LINES {
   const [state, setState] = useState(NO_LINES);
+  const [attempt, setAttempt] = useState(0);
+  const ids = sources.map(({ id }) => id).join();
+  useEffect(() => setState(NO_LINES), [ids, since]);
   useEffect(() => {
     let fresh: LogLine[] = [];
     let frame = 0;
+    let retry = 0;
     let open = sources.length;
-    setState(NO_LINES);
+    let isFirst = true; // the lines of a broken attempt stay until this one has some
 
     function draw(): void {
       frame = 0;
@@ -102,6 +108,8 @@ function useLines(sources: LogSource[], since: string): typeof NO_LINES {
     }
 
     function onLines(lines: LogLine[]): void {
+      if (isFirst && attempt > 0) setState(NO_LINES);
+      isFirst = false;
       for (const line of lines) fresh.push(line);
       if (fresh.length > 2 * LINES_MAX) fresh = joined([], fresh); // a hidden tab gets no frames
       if (frame === 0) frame = requestAnimationFrame(draw);
@@ -109,6 +117,8 @@ function useLines(sources: LogSource[], since: string): typeof NO_LINES {
 
     function onEnd(error: string): void {
       const hasEnded = --open === 0;
+      // The log of a service has no end, so it has broken off.
+      if (retry === 0 && sources[0]?.kind === "services") retry = window.setTimeout(() => setAttempt(attempt + 1), RETRY_MS);
       setState((before) => ({ ...before, error: error || before.error, hasEnded }));
     }
 
@@ -120,8 +130,9 @@ function useLines(sources: LogSource[], since: string): typeof NO_LINES {
     return () => {
       cancelAnimationFrame(frame);
       for (const stop of stops) stop();
+      clearTimeout(retry);
     };
-  }, [sources.map(({ id }) => id).join(), since]);
+  }, [ids, since, attempt]);
   return state;
 }
 

@@ -87,6 +87,7 @@ function Load(props: { node: NodeRow; usage: UsageSeries | undefined; showReserv
       {showReserved && <Figure name="CPUs reserved" used={node.ReservedCPUs} total={node.CPUs} shown={cpus} />}
       <Figure name="Memory" used={newest(usage?.MemoryBytes)} total={node.Memory} shown={bytes} />
       {showReserved && <Figure name="Memory reserved" used={node.ReservedMemory} total={node.Memory} shown={bytes} />}
+      {usage?.DiskBytes && <Figure name="Disk" used={usage.DiskBytes[0]} total={usage.DiskBytes[1]} shown={bytes} />}
     </>
   );
 }

@@ -7,7 +7,7 @@ import type { Plan, Revision, Service, ServiceSpec } from "../daemon/types";
 import { goTo } from "../route";
 import { ErrorText } from "./basics";
 import { ChangeDialog, Dialog, ValueDialog } from "./change";
-import { shortImage } from "./format";
+import { imageName } from "./format";
 import { messageOf, useLoaded } from "./load";
 import { rollbackTarget } from "./rollback_target";
 import { Differences } from "./spec";
@@ -110,7 +110,7 @@ function LoadedChange(props: { service: Service; history: Revision[]; kind: Serv
         value={
           isScale
             ? String(spec.Mode.Replicated?.Replicas ?? 1)
-            : shortImage(spec.TaskTemplate.ContainerSpec?.Image ?? "")
+            : imageName(spec.TaskTemplate.ContainerSpec?.Image ?? "")
         }
         onChosen={async (value) =>
           setChosen(

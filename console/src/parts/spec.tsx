@@ -3,9 +3,9 @@
 import type { JSX } from "preact";
 import { filters, get } from "../daemon/api";
 import type { Network } from "../daemon/types";
-import { FactList, Facts } from "./basics";
+import { FactList, Facts, useReveal } from "./basics";
 import { useLoaded } from "./load";
-import { differences, specLines, type Names } from "./spec_lines";
+import { differences, masked, specLines, type Names } from "./spec_lines";
 
 /** Return the names of networks. Until they are known, specs show their ids. */
 function useNames(): Names {
@@ -14,20 +14,23 @@ function useNames(): Names {
 }
 
 export function Spec({ spec }: { spec: unknown }): JSX.Element {
+  const [isShown, checkbox] = useReveal("Show values");
   const groups = new Map<string, Map<string, JSX.Element[]>>();
   for (const { group, field, text } of specLines(spec, useNames())) {
     const fields = groups.get(group) ?? new Map<string, JSX.Element[]>();
-    groups.set(group, fields.set(field, [...(fields.get(field) ?? []), <code class="value">{text}</code>]));
+    const shown = isShown ? text : masked(`${group} ${field}`, text);
+    groups.set(group, fields.set(field, [...(fields.get(field) ?? []), <code class="value">{shown}</code>]));
   }
   return (
     <>
+      {checkbox}
       <div class="spec">
         {[...groups].map(([group, fields]) => (
           <Facts key={group} title={group} facts={[...fields]} />
         ))}
       </div>
       <details>
-        <summary>JSON</summary>
+        <summary>JSON, with all values</summary>
         <pre>{JSON.stringify(spec, null, 2)}</pre>
       </details>
     </>
@@ -36,14 +39,22 @@ export function Spec({ spec }: { spec: unknown }): JSX.Element {
 
 export function Differences({ before, after }: { before: unknown; after: unknown }): JSX.Element {
   const names = useNames();
+  const [isShown, checkbox] = useReveal("Show values");
   const found = differences(specLines(before, names), specLines(after, names));
   if (found.length === 0) return <p>The specs are the same.</p>;
+  const shown = (name: string, text: string): string => (isShown ? text : masked(name, text));
   return (
-    <FactList
-      facts={found.map(({ name, removed, added }) => [
-        name,
-        [...removed.map((text) => <del class="value">{text}</del>), ...added.map((text) => <ins class="value">{text}</ins>)],
-      ])}
-    />
+    <>
+      <FactList
+        facts={found.map(({ name, removed, added }) => [
+          name,
+          [
+            ...removed.map((text) => <del class="value">{shown(name, text)}</del>),
+            ...added.map((text) => <ins class="value">{shown(name, text)}</ins>),
+          ],
+        ])}
+      />
+      {found.some(({ name, removed, added }) => [...removed, ...added].some((text) => masked(name, text) !== text)) && checkbox}
+    </>
   );
 }

@@ -1,6 +1,6 @@
 // Turns a service's spec into lines that people can read and compare. Unknown fields are shown, too.
 
-import { bytes } from "./format";
+import { bytes, withoutSharedHost } from "./format";
 
 export interface SpecLine {
   /** The part of the spec, such as Container. */
@@ -27,6 +27,7 @@ function textOf(field: string, value: unknown, names: Names): string {
     if (field.endsWith("File.Mode")) return `0${value.toString(8)}`;
   }
   if (typeof value !== "string") return JSON.stringify(value);
+  if (field === "Image") return withoutSharedHost(value);
   return field.endsWith("Target") ? (names.get(value) ?? value) : value;
 }
 
@@ -55,6 +56,12 @@ export function specLines(spec: unknown, names: Names): SpecLine[] {
   return Object.entries(groups).flatMap(([group, value]) =>
     flat(value, "", names).map(([field, text]) => ({ group, field: field.replaceAll(".", " "), text })),
   );
+}
+
+/** Return a line without what may be a password: the value of a variable, or the arguments of a command. */
+export function masked(name: string, text: string): string {
+  if (name === "Container Env") return text.replace(/=.+/s, "=••••");
+  return /^Container (Command|Args|Healthcheck Test)$/.test(name) ? text.replace(/[ ,=].+/s, " ••••]") : text;
 }
 
 export interface Difference {

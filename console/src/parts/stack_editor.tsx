@@ -4,7 +4,7 @@ import type { JSX } from "preact";
 import { useState } from "preact/hooks";
 import { deployStack } from "../daemon/api";
 import type { Deployment, History, Plan, StackPart } from "../daemon/types";
-import { ErrorText } from "./basics";
+import { ErrorText, useReveal } from "./basics";
 import { PlanSteps } from "./change";
 import { CodeEditor } from "./code_editor";
 import { DeploymentState, Outcome } from "./deployments";
@@ -55,6 +55,8 @@ export function StackEditor(props: {
   const [done, setDone] = useState<Deployed>();
   const [error, setError] = useState("");
   const [isBusy, setBusy] = useState(false);
+  const [isStored] = useState(deployed !== undefined); // otherwise the user types it here
+  const [isShown, checkbox] = useReveal("Show the file");
   // After a rollback, or a deployment from elsewhere, the old text would undo it. What the user typed stays.
   if (deployed !== undefined && deployed !== base && !isEdited) {
     setBase(deployed);
@@ -98,17 +100,20 @@ export function StackEditor(props: {
       {deployed === undefined && !isNew && (
         <p>No compose file is stored for this stack. Deploying one here replaces the whole stack.</p>
       )}
-      <CodeEditor
-        key={base}
-        label="Compose file"
-        initial={source}
-        onChange={(text) => {
-          setSource(text);
-          setEdited(true);
-          setPlan(undefined);
-          setDone(undefined);
-        }}
-      />
+      {isStored && checkbox}
+      {(isShown || !isStored) && (
+        <CodeEditor
+          key={base}
+          label="Compose file"
+          initial={source}
+          onChange={(text) => {
+            setSource(text);
+            setEdited(true);
+            setPlan(undefined);
+            setDone(undefined);
+          }}
+        />
+      )}
       {done !== undefined && (
         <div class="outcome" role="status">
           {stored === undefined ? (

@@ -13,8 +13,8 @@ export function StackParts({ parts }: { parts: readonly StackPart[] | undefined 
     <ul class="plan">
       {changed.map((part) => (
         <li key={`${part.Kind} ${part.Name}`}>
-          <b>{part.Action}</b> {part.Kind} {part.Name}
-          {part.Changed?.map((text) => (
+          <b>{part.Action}</b> {part.Kind} {part.Title || part.Name}
+          {(part.Keys ?? part.Changed)?.map((text) => (
             <small key={text} class="below long">
               <bdi>{text}</bdi>
             </small>

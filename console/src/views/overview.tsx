@@ -8,6 +8,7 @@ import { BackupNote } from "../parts/backups";
 import { Empty, ErrorText, State } from "../parts/basics";
 import { Events } from "../parts/events";
 import { compare, counted, shortImage } from "../parts/format";
+import { Incidents, useIncidents } from "../parts/incidents";
 import { useLoaded, useTicks } from "../parts/load";
 import { NodeCards } from "../parts/node_cards";
 import { Command } from "../parts/remedy";
@@ -34,6 +35,7 @@ export function Overview(): JSX.Element {
   const stacks = [...stacksOf(cluster)]
     .map(([name, rows]) => ({ name, rows, trouble: troubleOf(name, rows, cluster) }))
     .sort((a, b) => b.trouble - a.trouble || compare(a.name, b.name));
+  const incidents = useIncidents().data ?? [];
   const events = useLoaded(() => get<Happening[]>("/shoal/history"), [useTicks(EVENTS_MS)]);
   return (
     <>
@@ -89,6 +91,11 @@ export function Overview(): JSX.Element {
       <Part title="Nodes" view="nodes" more="All nodes">
         <NodeCards nodes={nodes.slice(0, NODES)} />
       </Part>
+      {incidents.length > 0 && (
+        <Part title={`${counted(incidents.length, "incident")} in the last week`} view="timeline" more="All incidents">
+          <Incidents incidents={incidents.slice(-ROWS)} />
+        </Part>
+      )}
       <div class="halves">
         <Part title="Stacks" view="stacks" more="All stacks">
           {stacks.length === 0 ? (

@@ -5,12 +5,16 @@ import { useCluster } from "../cluster";
 import { get } from "../daemon/api";
 import type { Certificate, Route, RouteTraffic } from "../daemon/types";
 import { Empty, ErrorText, State, When } from "../parts/basics";
+import { UsageChart } from "../parts/chart";
 import { useLoaded, useTicks } from "../parts/load";
+import type { Series } from "../parts/plot";
 import { RouteLink } from "../parts/route_links";
 import { Table, type Column } from "../parts/table";
 import { hrefOf } from "../route";
 
 const RELOAD_MS = 5000;
+const MINUTE_MS = 60_000;
+const CHARTS_MAX = 12;
 
 export function Routes(): JSX.Element {
   const { services, problems } = useCluster();
@@ -20,15 +24,16 @@ export function Routes(): JSX.Element {
   // Loaded apart, because a silent node delays this answer.
   const traffic = useLoaded(() => get<Record<string, RouteTraffic>>("/shoal/route-traffic"), [tick]);
   const byRoute = new Map(Object.entries(traffic.data ?? {}));
-  const figure = (title: string, key: keyof RouteTraffic, text: (value: number) => string): Column<Route> => ({
+  const figure = (title: string, key: "Requests" | "LatencySeconds", text: (value: number) => string): Column<Route> => ({
     title,
     value: (route) => byRoute.get(route.Name)?.[key] ?? -1,
     cell: (route) => {
       const found = byRoute.get(route.Name);
       return found === undefined || (key === "LatencySeconds" && found.Requests === 0) ? "–" : text(found[key]);
     },
-    isWide: key !== "Errors",
+    isWide: true,
   });
+  const failing = [...byRoute].filter(([, one]) => lastError(one) !== undefined).sort(([, a], [, b]) => b.Errors - a.Errors);
   return (
     <>
       <h1>Routes</h1>
@@ -61,7 +66,11 @@ export function Routes(): JSX.Element {
                 cell: (route) => <State name={route.Tasks > 0 ? "running" : "failed"}>{route.Tasks}</State>,
               },
               figure("Requests", "Requests", (count) => count.toLocaleString()),
-              figure("Errors (5xx)", "Errors", (count) => count.toLocaleString()),
+              {
+                title: "Errors (5xx)",
+                value: (route) => byRoute.get(route.Name)?.Errors ?? -1,
+                cell: (route) => <Errors traffic={byRoute.get(route.Name)} />,
+              },
               figure("Latency", "LatencySeconds", (seconds) => (seconds < 0.001 ? "< 1 ms" : `${Math.round(seconds * 1000)} ms`)),
             ]}
           />
@@ -72,9 +81,44 @@ export function Routes(): JSX.Element {
           </p>
         )}
       </section>
+      {failing.length > 0 && (
+        <section>
+          <h2>Errors per minute in the last hour</h2>
+          <div class="charts">
+            {failing.slice(0, CHARTS_MAX).map(([name, one]) => (
+              <UsageChart key={name} title={name} series={errorsPerMinute(one)} what="Errors" />
+            ))}
+          </div>
+        </section>
+      )}
       {certificates.data !== undefined && certificates.data.length > 0 && <Certificates rows={certificates.data} />}
     </>
   );
+}
+
+const lastError = (traffic: RouteTraffic): string | undefined => traffic.History?.findLast(([, , errors]) => errors > 0)?.[0];
+
+function Errors({ traffic }: { traffic: RouteTraffic | undefined }): JSX.Element {
+  const [count, last] = [traffic?.Errors.toLocaleString() ?? "–", traffic && lastError(traffic)];
+  if (last === undefined) return <>{count}</>;
+  return (
+    <>
+      <State name={Date.now() - Date.parse(last) < 5 * MINUTE_MS ? "error" : "warning"}>{count}</State>{" "}
+      <small>
+        last <When at={last} />
+      </small>
+    </>
+  );
+}
+
+/** Minutes before the first request have no value, because a new leader does not know them. */
+function errorsPerMinute({ History: history = [] }: RouteTraffic): Series {
+  const minutes = history.map(([at]) => Math.floor(Date.parse(at) / MINUTE_MS));
+  const end = Math.max(Math.floor(Date.now() / MINUTE_MS), ...minutes);
+  const errorsIn = (minute: number): number | null =>
+    minute < minutes[0]! ? null : history.reduce((sum, [, , errors], n) => sum + (minutes[n] === minute ? errors : 0), 0);
+  const values = Array.from({ length: 61 }, (_, n) => errorsIn(end - 60 + n));
+  return { End: new Date(end * MINUTE_MS).toISOString(), StepSeconds: 60, Errors: values };
 }
 
 function optionsOf(route: Route): string {

@@ -6,7 +6,7 @@ import { useCluster } from "../cluster";
 import { filters, get } from "../daemon/api";
 import type { Happening, Revision, Service as ServiceObject, ServiceRow, Task, UsageSeries } from "../daemon/types";
 import { Ago, Empty, ErrorText, State, When } from "../parts/basics";
-import { UsageChart } from "../parts/chart";
+import { UsageChart, usePeriod } from "../parts/chart";
 import { Events } from "../parts/events";
 import { shortImage } from "../parts/format";
 import { Homes } from "../parts/homes";
@@ -178,11 +178,13 @@ function Revisions({ row }: { row: ServiceRow }): JSX.Element {
 
 function LastHour({ row }: { row: ServiceRow }): JSX.Element {
   const service = row.ID;
-  const usage = useLoaded(() => get<UsageSeries>("/shoal/usage-history", { service }), [useTicks(USAGE_MS)]);
+  const [day, menu] = usePeriod();
+  const usage = useLoaded(() => get<UsageSeries>("/shoal/usage-history", { service, day }), [day, useTicks(USAGE_MS)]);
   const events = useLoaded(() => get<Happening[]>("/shoal/history", { service }), [row]);
   return (
     <section>
-      <h2>The last hour</h2>
+      <h2>Usage and events</h2>
+      {menu}
       <ErrorText error={usage.error || events.error} />
       {usage.data !== undefined && (
         <div class="charts">

@@ -6,7 +6,7 @@ import { byName, stacksOf, useCluster } from "../cluster";
 import { filters, get, remove } from "../daemon/api";
 import type { StackSummary } from "../daemon/types";
 import { Backups } from "../parts/backups";
-import { Empty, ErrorText } from "../parts/basics";
+import { Empty, ErrorText, useReveal } from "../parts/basics";
 import { ChangeDialog, ValueDialog } from "../parts/change";
 import { Deployments, useHistory } from "../parts/deployments";
 import { counted } from "../parts/format";
@@ -91,6 +91,8 @@ export function Stack({ name }: { name: string }): JSX.Element {
   const data = all?.find((stack) => stack.Name === name);
   const [isRemoving, setRemoving] = useState(false);
   const [rollback, setRollback] = useState<{ to?: number }>();
+  const [isShown, checkbox] = useReveal("Show the file");
+  const source = data?.Template || data?.Source;
   const mayDeploy = may("deploy", name);
   if (all !== undefined && data === undefined && !mayDeploy) return <Empty>There is no stack {name}.</Empty>;
   return (
@@ -136,16 +138,17 @@ export function Stack({ name }: { name: string }): JSX.Element {
       {all !== undefined && mayDeploy && (
         <StackEditor
           name={name}
-          deployed={data?.Source}
+          deployed={source}
           isNew={data === undefined}
           history={history.data}
           onDeployed={history.reload}
         />
       )}
-      {data?.Source !== undefined && !mayDeploy && (
+      {source !== undefined && !mayDeploy && (
         <section>
           <h2>Compose file</h2>
-          <pre class="panel">{data.Source}</pre>
+          {checkbox}
+          {isShown && <pre class="panel">{source}</pre>}
         </section>
       )}
       {rollback !== undefined && (

@@ -5,7 +5,7 @@ import { useCluster } from "../cluster";
 import { get } from "../daemon/api";
 import type { Health, Task as TaskObject, TaskUsage } from "../daemon/types";
 import { Ago, ErrorText, Facts, State } from "../parts/basics";
-import { bytes, cpus, portText, span } from "../parts/format";
+import { bytes, cpus, portText, span, withoutSharedHost } from "../parts/format";
 import { useLoaded, useTicks } from "../parts/load";
 import { LogView } from "../parts/log_view";
 import { errorOf, nodeOf, stateOf, taskName } from "../parts/tasks";
@@ -47,7 +47,7 @@ export function Task({ name: id }: { name: string }): JSX.Element {
           facts={[
             ["Service", <a href={hrefOf("services", service)}>{service}</a>],
             ["Node", node === "" ? "none yet" : <a href={hrefOf("nodes", node)}>{node}</a>],
-            ["Image", task.Spec.ContainerSpec?.Image],
+            ["Image", withoutSharedHost(task.Spec.ContainerSpec?.Image ?? "")],
             ["Addresses", addresses.join("\n")],
             ["Host ports", ports?.Ports?.map(portText).join(", ")],
             ["Created", <Ago at={task.CreatedAt} />],
