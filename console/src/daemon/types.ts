@@ -33,6 +33,8 @@ export interface ServiceRow {
   Mode: string;
   Running: number;
   Wanted: number;
+  /** Leaders before release 0.5.0 give none. */
+  Verdict?: Verdict;
   Update: string;
   Ports: string[];
   Routed?: boolean;
@@ -267,6 +269,7 @@ export interface Deployment {
   By?: string;
   Message?: string;
   State: "running" | "succeeded" | "failed" | "overtaken";
+  Verdict?: Verdict;
   Error?: string;
   /** The id of the task that made it fail. */
   FailedTask?: string;
@@ -391,3 +394,5 @@ export interface Covered {
     CheckError?: string;
   };
 }
+
+export type Verdict = "ready" | "waiting" | "failed" | "unverified";

@@ -25,7 +25,8 @@ export function useHistory(stack: string | undefined, rows: readonly ServiceRow[
 }
 
 /** A deployment that runs is not done, so it is not green like a task that runs. */
-export function DeploymentState({ deployment: { State: state } }: { deployment: Deployment }): JSX.Element {
+export function DeploymentState({ deployment }: { deployment: Deployment }): JSX.Element {
+  const state = deployment.Verdict === "unverified" ? deployment.Verdict : deployment.State;
   return <State name={state === "running" ? "updating" : state}>{state}</State>;
 }
 

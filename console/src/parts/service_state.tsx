@@ -40,8 +40,10 @@ export const portsOf = (row: ServiceRow, details: Service | undefined): string[]
 /** `details` come from `useDetails`. Only jobs need them. */
 export function TaskCount({ row, details }: { row: ServiceRow; details?: Service | undefined }): JSX.Element | null {
   const isFailing = failingIds(useCluster()).has(row.ID);
-  if (isJob(row)) return details === undefined ? null : <JobState job={details} isFailing={isFailing} />;
-  const name = row.Running >= row.Wanted ? "running" : row.Running === 0 && isFailing ? "failed" : "starting";
+  // A service that is only short of tasks still serves.
+  const isDown = isFailing && (row.Running === 0 || row.Verdict === "ready");
+  const name = isDown ? "failed" : (row.Verdict ?? "unverified");
+  if (isJob(row)) return details === undefined ? null : <JobState job={details} name={name} />;
   return (
     <State name={name}>
       {row.Running}/{row.Wanted}
@@ -49,14 +51,14 @@ export function TaskCount({ row, details }: { row: ServiceRow; details?: Service
   );
 }
 
-function JobState({ job, isFailing }: { job: Service; isFailing: boolean }): JSX.Element {
+function JobState({ job, name }: { job: Service; name: string }): JSX.Element {
   const { RunningTasks: running = 0, DesiredTasks: desired = 0, CompletedTasks: done = 0 } = job.ServiceStatus ?? {};
   const total = job.Spec.Mode.ReplicatedJob?.TotalCompletions ?? desired + done;
   if (job.RunSkipped === true) return <State name="complete">run skipped</State>;
-  if (job.JobStatus?.LastExecution === undefined || (total === 0 && !isFailing))
+  if (job.JobStatus?.LastExecution === undefined || (total === 0 && name !== "failed"))
     return <State name="shutdown">not run yet</State>;
   return (
-    <State name={total > 0 && done >= total ? "complete" : isFailing ? "failed" : "starting"}>
+    <State name={name}>
       {running > 0 && `${running} running, `}
       {done}/{total} complete
     </State>
