@@ -59,7 +59,7 @@ COMMANDS = [
 NOISE = {
     r"\b(left|shop)(?![a-z])": "STACK",
     r"\b(admin|deploy)-holder\b": "NAME",
-    r"\d{4}-\d\d-\d\d[ T][\d:.]+\w*": "TIME",
+    r"\d{4}-\d\d-\d\d[ T][\d:.]+\w*|\b[A-Z][a-z]{2} +\d+ \d\d:\d\d:\d\d": "TIME",
     r"(Less than a|About a|\d+) (second|minute)s?|\b[\d.]+ ?m?s\b": "DURATION",
     r"\b[0-9a-z]{25}\b|\b[0-9a-z]{12}\b|\b[0-9a-f]{8,}\b": "ID",
     r"[\d.]+ ?[kKM]?i?B\b": "SIZE",
