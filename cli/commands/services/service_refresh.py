@@ -30,14 +30,17 @@ def refresh_services(
     A service stays as it is, and the exit code is 1, if its registry names no image, if that image
     was rolled back before, or if its last update is paused.
     """
-    failed = []
+    failed, codes = [], []
     for ref in dict.fromkeys(refs):
         try:
             _refresh(client, ref, with_login=with_registry_auth, quiet=quiet)
         except CliError as error:
             failed.append(f"{ref}: {error}")
+            codes.append(error.exit_code)
     if failed:
-        raise CliError("\nError: ".join(failed))
+        summary = CliError("\nError: ".join(failed))
+        summary.exit_code = min(codes)  # unverified only if none has failed
+        raise summary
 
 
 def _refresh(client: Client, ref: str, *, with_login: bool, quiet: bool) -> None:

@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING
 
 from cli.daemon.client import Client
 from cli.daemon.errors import CliError
+from cli.daemon.status_reasons import update_reason
 from common.model.extension_labels import ROUTE
+from common.reasons import Reason
 from common.verdict import State, Verdict
 
 if TYPE_CHECKING:
@@ -54,6 +56,8 @@ def _follow(
         if state is State.READY and running and run is None:
             if now - changed_at < STABLE_S:
                 state, text = State.WAITING, f"waiting {STABLE_S:g} s to see that the tasks stay up"
+            elif (service.get("ServiceStatus") or {}).get("RunningTasks") == 0:
+                state, text = State.UNVERIFIED, "its tasks are on nodes that are down"
             elif error := _silent_route(client, service):
                 state, text = State.WAITING, "its tasks run"
         if (tasks and not error) or len(running) > most:
@@ -73,7 +77,11 @@ def _count(service: Service, tasks: list[Task], *, rollback: bool, forced: bool)
         return Verdict(State.READY, f"scheduled: next run at {next_run}")
     update, mode = service.get("UpdateStatus") or {}, service["Spec"]["Mode"]
     state = update.get("State", "")
-    if state in ("paused", "rollback_paused") or (state == "rollback_completed" and not rollback):
+    if (
+        state in ("paused", "rollback_paused")
+        or (state == "rollback_completed" and not rollback)
+        or update_reason(service) is Reason.REBALANCING_FAILED
+    ):
         return Verdict(State.FAILED, update.get("Message") or state)
     states = [(task["DesiredState"], task["Status"]["State"]) for task in tasks]
     counts = service.get("ServiceStatus") or {}
@@ -101,7 +109,8 @@ def _count(service: Service, tasks: list[Task], *, rollback: bool, forced: bool)
     ):
         return Verdict(State.WAITING, text)
     has_ports = (service["Spec"].get("EndpointSpec") or {}).get("Ports")
-    if done + ends.count("complete") >= wanted and not has_ports:
+    is_server = has_ports or ROUTE in (service["Spec"].get("Labels") or {})
+    if done + ends.count("complete") >= wanted and not is_server:
         return Verdict(State.READY, f"{text}, {wanted - done} completed")
     return Verdict(State.FAILED, "a task ended and will not be restarted")
 

@@ -16,6 +16,7 @@ from cli.output.progress import older_leader
 from cli.output.progress.live_line import LiveLine
 from cli.output.progress.manager_wait import INTERRUPTIONS, ManagerWait
 from cli.output.service_logs import last_lines
+from common.reasons import Reason
 from common.verdict import State
 
 if TYPE_CHECKING:
@@ -67,7 +68,8 @@ def _ask(client: Client, ids: Sequence[str], **flags: bool) -> Iterator[Report]:
     try:
         response = client.open("POST", "/shoal/verdict", query={**flags}, body=body)
     except ApiError as error:
-        if error.status not in (403, 404):  # a role is refused the routes that a daemon lacks
+        # A role is refused the routes that a daemon lacks.
+        if error.status not in (403, 404) and error.reason is not Reason.UNKNOWN_ROUTE:
             raise
         yield from older_leader.reports(client, ids, **flags)
     else:

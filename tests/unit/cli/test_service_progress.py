@@ -153,3 +153,22 @@ def test_the_wait_with_an_older_leader(mode, condition, update, states, code):
         ApiError(404, "page not found"), shown={"/services": [service], "/tasks": tasks}
     )
     assert exit_code(wait_converged, daemon, "web", quiet=True) == code
+
+
+@pytest.mark.parametrize(
+    ("differs", "code"),
+    [
+        ({}, 0),
+        ({"UpdateStatus": {"State": "completed", "Message": "rebalancing ended early due to"}}, 1),
+        ({"ServiceStatus": {"DesiredTasks": 1, "RunningTasks": 0}}, 3),  # its node is down
+    ],
+)
+def test_an_older_leader_behind_an_upgraded_manager(differs, code):
+    service = {
+        "Spec": {"Name": "web", "Mode": {"Replicated": {}}, "TaskTemplate": {}},
+        "ServiceStatus": {"DesiredTasks": 1, "RunningTasks": 1},
+    }
+    task = {"ID": "1", "DesiredState": "running", "Status": {"State": "running"}}
+    shown = {"/services": [service | differs], "/tasks": [task]}
+    daemon = Daemon(ApiError(409, "upgrade the leader", "unknown_route"), shown=shown)
+    assert exit_code(wait_converged, daemon, "web", quiet=True) == code
