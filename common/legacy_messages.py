@@ -11,6 +11,7 @@ from collections.abc import Mapping
 
 from common.reasons import Reason
 
+UNKNOWN_ROUTE_BODY = b'{"message":"page not found"}'
 # In each table, the first pattern that matches at the start of the text counts.
 _TASK_MESSAGES = {
     "waiting for a volume": Reason.VOLUME_IN_USE,

@@ -17,13 +17,14 @@ from typing import Protocol
 import aiohttp
 from aiohttp import web
 
+from common import legacy_messages
 from common.asyncio_tasks import race
 from common.audit_trail import current_trail
 from common.crypto.tls import MANAGER
 from common.errors import Conflict, ProposalUncertain, ShoalError, Unavailable
 from common.model.base import to_builtins
 from common.model.caller import current_caller
-from common.reasons import Reason
+from common.reasons import HEADER, Reason
 from common.waiting import at_most
 from common.wire import rpc
 from common.wire.transports import abort
@@ -37,7 +38,6 @@ LEADER_WAIT_S = 5.0  # how long a request waits for a leader
 ANSWER_S = 30.0  # how long the leader may take until its answer begins
 _CHUNK_LOOK_S = 1.0  # while an answer pauses, how often to check that the client is still connected
 _PAUSE_S = 0.05  # wait this long before a request is sent again
-NO_ROUTE = b'{"message":"page not found"}'  # the answer of a daemon that does not know the path
 _HOP_BY_HOP = {"connection", "keep-alive", "te", "trailer", "transfer-encoding", "upgrade"}
 _HOP_BY_HOP |= {"host", "content-length", CALLER_HEADER.lower()}
 
@@ -112,7 +112,8 @@ async def forward(
             continue
         async with answer:
             begun = await answer.read() if answer.status == 404 else b""
-            if begun == NO_ROUTE:
+            code = answer.headers.get(HEADER)
+            if code == Reason.UNKNOWN_ROUTE or begun == legacy_messages.UNKNOWN_ROUTE_BODY:
                 raise Conflict(
                     f"the leading manager {leader} has an earlier release of Shoal, which cannot "
                     "do this; install this release there, too",
@@ -211,5 +212,5 @@ async def _next(
             return await content.readany()
         if is_disconnected(request):
             raise ConnectionResetError("the client has disconnected")
-        if request.method == "GET" and request.get(IS_ENDLESS) and await is_replaced():
+        if request.get(IS_ENDLESS) and await is_replaced():
             raise ConnectionResetError("another manager leads now")

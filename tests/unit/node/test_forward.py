@@ -18,6 +18,7 @@ from common.wire.transports import abort
 from node.api.app import make_app
 from node.api.server import streaming
 from node.listeners import leader_proxy as forwarding
+from node.listeners.http_connection import IS_ENDLESS
 from node.listeners.leader_proxy import NOT_LEADER, forward
 from tests.support.api_daemon import api_daemon
 
@@ -248,3 +249,32 @@ async def test_a_compressed_body_is_forwarded_as_a_plain_one(slow: Any) -> None:
     slow.go.set()
     await slow.restore(data=b"{}", compress="gzip")
     assert "Content-Encoding" not in slow.headers
+
+
+@pytest.mark.parametrize("method", ["GET", "POST"])
+async def test_a_stream_from_a_silent_leader_ends_when_another_one_leads(
+    method: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(forwarding, "_CHUNK_LOOK_S", 0.01)
+    manager: Any = SimpleNamespace(
+        leader_address="m1:2377",
+        wait_leader=lambda _: asyncio.sleep(0),
+        wait_other_leader=lambda _: asyncio.Event().wait(),
+    )
+
+    async def ask(*_: Any, **__: Any) -> Any:
+        answer: Any = _Answer({})
+        answer.content = SimpleNamespace(readany=asyncio.Event().wait)
+        answer.content_length = None
+        return answer
+
+    async def hand_over(request: web.Request) -> web.StreamResponse:
+        request[IS_ENDLESS] = True
+        return await forward(cast(Any, SimpleNamespace(request=ask)), manager, request)
+
+    app = web.Application()
+    app.router.add_route(method, "/", hand_over)
+    async with TestServer(app) as follower, aiohttp.request(method, follower.make_url("/")) as got:
+        manager.leader_address = "m2:2377"
+        with pytest.raises(aiohttp.ClientPayloadError):
+            await asyncio.wait_for(got.read(), 20)
