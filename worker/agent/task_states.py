@@ -119,7 +119,7 @@ def moved(said: TaskStatus, seen: ObservedContainer | None, boot_id: str = "") -
     """Whether the running container has another process, address or boot id than last reported."""
     if seen is None or seen.state != "running":
         return False
-    if said.boot_id != boot_id:
+    if said.boot_id != boot_id or said.reason is Reason.RESTARTING:
         # Until the container is healthy, it gets no requests, so the report can wait.
         return seen.health in ("", "healthy")
     if said.image_volumes != seen.image_volumes:  # the status is from release 0.3.0

@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from common.model.task import ContainerStatus, TaskState, TaskStatus
+from common.reasons import Cause, Reason
 from worker.agent.task_states import ObservedContainer, Step, ending, moved, next_step
 
 KILLED = "out of memory: process web (pid 7) was killed"
@@ -101,6 +102,8 @@ def test_a_new_pid_or_address_of_a_running_task_is_reported() -> None:
     )
     same = observed("running", pid=7, node_address="10.0.0.2")
     assert not moved(reported, same)
+    # A node that has lost its database takes the leader's status, which must not stay.
+    assert moved(reported.with_cause(Cause(Reason.RESTARTING)), same)
     assert not moved(reported, None)
     assert not moved(reported, observed("exited"))
     for other in (replace(same, pid=8), replace(same, node_address="10.0.0.3")):
