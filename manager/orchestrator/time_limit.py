@@ -38,7 +38,12 @@ def is_interrupted(task: Task) -> bool:
 def interrupted(tasks: Iterable[Task], cause: str) -> list[Task]:
     """Return the unfinished ones of a job's `tasks`, changed so that their runs end as failed."""
     unfinished = (task for task in tasks if is_active(task) and not task.status.state.has_ended)
-    return [_stopped(task, Cause(Reason.INTERRUPTED, _INTERRUPTED + cause)) for task in unfinished]
+    stopped = (_stopped(t, Cause(Reason.INTERRUPTED, _INTERRUPTED + cause)) for t in unfinished)
+    # The scheduler would end a task without a node with its own reason, and the run would go on.
+    return [
+        replace(t, status=replace(t.status, state=TaskState.FAILED)) if is_unassigned(t) else t
+        for t in stopped
+    ]
 
 
 def end_of_run(context: ServiceContext, earlier: Iterable[Task] = ()) -> dt.datetime | None:

@@ -12,8 +12,14 @@ from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.verdict import State
 from manager.orchestrator import update
-from manager.orchestrator.reconcile_state import has_completed, node_is_down, node_is_drained
-from manager.specs import extensions
+from manager.orchestrator.reconcile_state import (
+    has_completed,
+    is_active,
+    is_unassigned,
+    node_is_down,
+    node_is_drained,
+)
+from manager.specs import defaults, extensions
 from manager.store.store import Store, View
 from manager.verdicts import progress
 from manager.verdicts.judge import Found, Judge, Routes
@@ -102,11 +108,20 @@ def _of_change(
     found = progress.of_service(view, service, now, since)
     if found.is_ready and status is not None and update.has_failed_move(service):
         return dataclasses.replace(found, is_ready=False, failure=status.message)
+    if found.is_ready and not rollback and _lacks_new_replicas(service, found.tasks):
+        return dataclasses.replace(found, is_ready=False, doubt="")
     if found.is_ready and service.spec.mode.global_job and (left := _count_lost(view, found.tasks)):
         nodes = f"{left} node{'s' * (left > 1)} (down or drained)"
         failure = f"the job has not completed on {nodes}; see: shoal node ls"
         return Progress("not completed", failure=failure)
     return found
+
+
+def _lacks_new_replicas(service: Service, tasks: Sequence[Task]) -> bool:
+    """An absent node excuses replicas in an update, but not if they are what the user wants."""
+    before = defaults.replicas(service.previous_spec) if service.previous_spec else 0
+    has_grown = service.spec.mode.name == "replicated" and defaults.replicas(service.spec) > before
+    return has_grown and any(is_active(task) and is_unassigned(task) for task in tasks)
 
 
 def _count_processes(view: View, service: Service) -> int:

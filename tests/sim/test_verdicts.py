@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from common.ids import Ids
-from common.model.node import Node, NodeState
+from common.model.node import Availability, Node, NodeState
 from common.model.service import GlobalJob, ServiceMode, UpdateConfig
 from common.model.task import PortConfig, RestartPolicy, Task, TaskState, TaskStatus
 from common.reasons import Reason
@@ -18,6 +18,7 @@ from manager.dispatcher import status_updates
 from manager.dispatcher.assignments.endpoint_entries import serving
 from manager.local_volumes.prepared import Progress
 from manager.local_volumes.startup import Startup
+from manager.orchestrator import time_limit
 from manager.scheduler.scheduler import Scheduler
 from manager.verdicts import progress
 from manager.verdicts.service_changes import reports
@@ -222,3 +223,29 @@ async def test_a_service_is_live_only_when_no_old_task_runs(cluster):
             assert images == ["new"] * 3
         await asyncio.sleep(0.05)
     assert (seen[0].is_live, seen[-2].is_live) == (False, True)
+
+
+async def test_an_absent_node_does_not_excuse_replicas_that_were_just_asked_for(cluster):
+    node = cluster.store.view().get(Node, "n2")
+    await cluster.put(replace(node, spec=replace(node.spec, availability=Availability.DRAIN)))
+    await cluster.create(ports=[PORT])
+    await cluster.verdict()
+    await cluster.change(ports=[PORT], replicas=2)
+    assert "could not start" in (await cluster.verdict()).reason
+    await cluster.change(ports=[PORT], replicas=2, image="web:2")
+    assert (await cluster.verdict()).verdict == "ready"
+
+
+async def test_a_cancelled_run_stays_so_if_the_scheduler_sees_it_first(cluster):
+    def cancel(tx):
+        for task in time_limit.interrupted(tx.find(Task), "a failed deployment"):
+            tx.put(task)
+        scheduler = Scheduler()
+        list(scheduler.restore(tx))
+        scheduler.reconcile(tx, tx.now)
+
+    await cluster.services.create(replace(JOB, task_template=build.task_spec(cpus=1000)))
+    await asyncio.sleep(1)
+    await cluster.store.update(cancel)
+    await asyncio.sleep(30)
+    assert [time_limit.is_interrupted(t) for t in cluster.store.view().all(Task)] == [True, True]
