@@ -323,6 +323,7 @@ class Owner(User):
                     *(f"{name}:/{name}" for name in volumes),
                 ],
                 "deploy": {
+                    "replicas": 1,  # or `service scale` would outlive the next deployment
                     "restart_policy": {"delay": "0s"},
                     "update_config": {"failure_action": "continue", "monitor": "100ms"},
                     **deploy,
