@@ -9,8 +9,10 @@ from common.model.alert import Alert
 from common.model.base import Object
 from common.model.certificates import AcmeAccount
 from common.model.cluster import Cluster
+from common.model.node import Availability
 from common.model.service import JobStatus, Service
 from common.model.task import Task
+from common.model.volume import ClusterVolume
 from manager.specs import extensions
 from manager.store.new_fields import NEWEST
 from manager.store.view import View
@@ -23,6 +25,9 @@ def for_drill(view: View, object: Object) -> Object | None:
             return None
         case AcmeAccount():
             return replace(object, is_off=True)
+        case ClusterVolume():  # a plugin would take the original's disk away from it
+            spec = replace(object.spec, availability=Availability.DRAIN)
+            return replace(object, spec=spec, publish_status=())
         case Cluster():  # an earlier manager would not know that this is a drill
             return replace(object, release=NEWEST)
         # The new nodes would repeat the last run of a job, or complete it.

@@ -51,6 +51,7 @@ LONG = (
     "test_migrate.py",
     "test_api_socket.py",
     "test_delivery_recipes.py",
+    "test_engine_backup_faults.py",
     "test_volume_move.py",
     "test_engine_backups.py",
 )

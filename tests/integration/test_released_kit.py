@@ -7,12 +7,14 @@ import pytest
 from msgspec.structs import replace
 
 from cli.backups.kit_file import kit_text, read_kit
+from lab import images
 from lab.api import wait_until
-from tests.support import release_data
 from tests.support.ssh_lab import Laptop, rent
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(300)]
 
+# Unlike the image from which the kit was made, it answers at the routed port.
+HELLO = b'#!/bin/sh\n[ -z "$1" ] || { echo hello >/index.html; exec /bin/httpd -f -p 8000; }\n'
 KITS = sorted((Path(__file__).parents[1] / "data").glob("release-*/recovery.kit"))
 
 
@@ -25,7 +27,10 @@ def test_the_stack_comes_back_with_its_data(cluster, tmp_path, path, flags):
     rent(machine, laptop)
     (machine.directory / "bin/shoal").symlink_to("installed")
     machine.start_daemon()
-    machine.api.load(release_data.hello_image(tmp_path))
+    layers = [images.base_layer(), images.layer({"hello": images.File(HELLO, 0o755)})]
+    machine.api.load(
+        images.archive(tmp_path / "a.tar", "hello:1", layers, {"Entrypoint": ["/hello"]})
+    )
     subprocess.run(
         ["tar", "-xf", path.with_name("restic.tar.xz"), "-C", cluster.directory], check=True
     )
