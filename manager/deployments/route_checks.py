@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from common.clock import Clock
 from common.model import routes
 from common.model.deployment import RUNNING, Deployment
-from common.model.extension_labels import ROUTE_CHECK, STACK
+from common.model.extension_labels import ROUTE, ROUTE_CHECK, STACK
 from common.model.node import Node
 from common.model.service import Service
 from common.protocol.usage_history import RouteTraffic
@@ -26,6 +26,7 @@ from manager.store.watch import WatchLagged
 WAIT_S = 60.0  # a program may need this long to listen, to warm up, or to reach its database
 SHORT_WAIT_S = 20.0  # for results that are unlikely to change
 PAUSE_S = 0.25
+SETTLE_S = 5.0  # for so long after a change of a route's labels, a proxy may use the old ones
 _READY = Verdict(State.READY, "")
 
 ReadCounters = Callable[[list[Node]], Awaitable[Mapping[str, Sequence[RouteTraffic]]]]
@@ -42,6 +43,7 @@ class RouteChecks:
         self._verdicts: dict[str, Verdict] = {}
         self._checks: dict[str, asyncio.Task[None]] = {}
         self._worked: dict[str, bool] = {}  # by route: before the last change of its stack
+        self._settled_at: dict[str, float] = {}  # by service id; see `SETTLE_S`
         self._news = asyncio.Event()
 
     def verdict(self, key: str, service_ids: Collection[str]) -> Verdict:
@@ -83,9 +85,14 @@ class RouteChecks:
         probes: dict[str, asyncio.Task[None]] = {}
         with self._store.watch(kinds=frozenset({Deployment, Service})) as watcher:
             while await watcher.wait():
-                view, changed = self._store.view(), set[str]()
+                view, events = self._store.view(), list[Event]()
                 with contextlib.suppress(WatchLagged):
-                    changed = {_changed_scope(view, event) for event in watcher.take()} - {""}
+                    events = watcher.take()
+                now = asyncio.get_running_loop().time()
+                self._settled_at = {id: at for id, at in self._settled_at.items() if at > now}
+                for event in filter(_changes_routes, events):
+                    self._settled_at[event.object.id] = now + SETTLE_S
+                changed = {_changed_scope(view, event) for event in events} - {""}
                 probes = {scope: task for scope, task in probes.items() if not task.done()}
                 for scope in sorted(changed):
                     if scope in probes:
@@ -120,6 +127,8 @@ class RouteChecks:
 
     async def _check(self, key: str, ids: Collection[str]) -> None:
         clock = asyncio.get_running_loop().time
+        settled_at = max((self._settled_at.get(id, 0.0) for id in ids), default=0.0)
+        await asyncio.sleep(max(settled_at - clock(), 0))
         start, answers = clock(), dict[str, RouteStatus]()  # by the route's name
         while True:
             view = self._store.view()
@@ -142,6 +151,15 @@ class RouteChecks:
 
 def _scope(service: Service) -> str:
     return service.spec.labels.get(STACK) or service.id
+
+
+def _changes_routes(event: Event) -> bool:
+    new, old = event.object, event.old
+    if not (isinstance(new, Service) and isinstance(old, Service)):
+        return False
+    return any(
+        name.startswith(ROUTE) for name, _ in new.spec.labels.items() ^ old.spec.labels.items()
+    )
 
 
 def _changed_scope(view: View, event: Event) -> str:

@@ -108,6 +108,15 @@ async def test_a_warm_up_is_awaited(site: Site) -> None:
     assert await site.state("php", after_s=5) is State.READY
 
 
+async def test_an_answer_by_the_old_labels_proves_nothing(site: Site) -> None:
+    await site.change("web", 200, 200)
+    web = site.store.view().get(Service, "web")
+    spec = replace(web.spec, labels=LABELS | {"shoal.route": f"{site.host}:81"})
+    await site.store.update(lambda tx: tx.put(replace(web, spec=spec)))
+    asyncio.get_running_loop().call_later(2, setattr, site, "answer", "no-task")
+    assert await site.state("web", after_s=80) is State.FAILED
+
+
 async def test_a_single_error_is_no_problem(site: Site) -> None:
     await site.change("web", 200, 500)
     asyncio.get_running_loop().call_later(0.5, setattr, site, "answer", 200)
