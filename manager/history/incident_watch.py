@@ -85,7 +85,8 @@ class IncidentWatch:
                     del self._services[service.id]
                     self._running.pop(service.id, None)
                 if not self._needs_task(service.id):
-                    self._end(IncidentKind.NO_TASK, service.id, service.updated_at)
+                    at = None if is_gone else service.updated_at
+                    self._end(IncidentKind.NO_TASK, service.id, at)
             case Task() as task if is_gone:
                 self._running.get(task.service_id, {}).pop(task.id, None)
             case Task() as task if task.service_id in self._services:

@@ -180,3 +180,9 @@ async def test_lasting_errors_of_a_route_are_one_incident(world: World):
             await asyncio.sleep(10)
         task.cancel()
     assert world.lines() == {"shop_web gave status 5xx for 150 s: shop.test"}
+
+
+async def test_an_outage_lasts_until_its_service_is_removed(world: World):
+    await world.end_task(TaskState.FAILED, 40)
+    await world.write(lambda tx: tx.delete(type(WEB), WEB.id), 50)
+    assert "shop_web had no task for 40 s" in world.lines()
