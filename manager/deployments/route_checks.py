@@ -1,7 +1,7 @@
 """Tries the routes of services whose tasks all run, and compares with the time before the change.
 
-What a route answered before is only in the leader's memory. A new leader treats it as a new route,
-which has to work.
+What a route answered before is only in the leader's memory. For a new leader, a service's own
+route has to work, and another failing route of its stack leaves the change unverified.
 """
 
 import asyncio
@@ -111,7 +111,7 @@ class RouteChecks:
                 self._worked[one.name] = one.works
 
     def _affected_routes(self, view: View, ids: Collection[str]) -> list[ServiceRoute]:
-        """Return the services' own routes, and the working ones behind which they may stand."""
+        """Return the services' own routes, and those of their stacks, which may depend on them."""
         services = filter(None, (view.get(Service, id) for id in ids))
         scopes = {
             _scope(one)
@@ -121,9 +121,15 @@ class RouteChecks:
         return [
             one
             for one in all_routes(view)
-            if one.service.id in ids
-            or (_scope(one.service) in scopes and self._worked.get(one.name))
+            if one.service.id in ids or _scope(one.service) in scopes
         ]
+
+    def _judge(self, route: RouteStatus, ids: Collection[str], waited_s: float) -> Verdict:
+        worked = self._worked.get(route.name)
+        found = judge(route, worked, waited_s)
+        if found.state is State.FAILED and not worked and route.service_id not in ids:
+            return found._replace(state=State.UNVERIFIED)
+        return found
 
     async def _check(self, key: str, ids: Collection[str]) -> None:
         clock = asyncio.get_running_loop().time
@@ -137,7 +143,7 @@ class RouteChecks:
                 found = await tried(view, left, self._own_id)
                 answers |= {one.name: one for one in found if one.answer}
             left = [answers.get(one.name, one) for one in _unproven(own, answers)]
-            verdicts = [judge(one, self._worked.get(one.name), clock() - start) for one in left]
+            verdicts = [self._judge(one, ids, clock() - start) for one in left]
             order = (State.FAILED, State.WAITING, State.UNVERIFIED)
             worst = min(verdicts, key=lambda one: order.index(one.state), default=_READY)
             self._verdicts[key] = worst

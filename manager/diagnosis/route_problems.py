@@ -13,6 +13,7 @@ from common.model.remedy import OR, Words, command
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.probes.http_probe import RESPONSE_S
+from common.waiting import at_most
 from manager.diagnosis.advice import listed, update
 from manager.diagnosis.problems import REASONS_MAX, Problem
 from manager.routes import proxy_service
@@ -23,6 +24,7 @@ from manager.store.view import View
 from manager.volume_rules.nodes import name_of
 
 RETRIES, RETRY_S = 2, 1.0  # a single response with an error is no outage
+TOTAL_S = 22.0  # other managers wait 30 seconds for the leader's answer
 
 
 async def tried_routes(view: View, services: Sequence[Service], own_id: str) -> list[Problem]:
@@ -40,17 +42,18 @@ async def _try_with_retries(view: View, some: list[RouteStatus], own_id: str) ->
     clock = asyncio.get_running_loop().time
     start = clock()
     answers = {one.name: one for one in await tried(view, some, own_id)}
-    for _ in range(RETRIES):
-        # Silence has lasted by now, but a connection can also break at once.
-        is_early = clock() - start < RESPONSE_S
-        failing = [
-            one
-            for one in answers.values()
-            if not one.works and (one.status or (is_early and one.answer == routes.NO_RESPONSE))
-        ]
-        if failing:
-            await asyncio.sleep(RETRY_S)
-            answers |= {one.name: one for one in await tried(view, failing, own_id)}
+    # Silence has lasted by now, but a connection can also break at once.
+    is_early = clock() - start < RESPONSE_S
+    async with at_most(start + TOTAL_S - clock()):
+        for _ in range(RETRIES):
+            failing = [
+                one
+                for one in answers.values()
+                if not one.works and (one.status or (is_early and one.answer == routes.NO_RESPONSE))
+            ]
+            if failing:
+                await asyncio.sleep(RETRY_S)
+                answers |= {one.name: one for one in await tried(view, failing, own_id)}
     return [*answers.values()]
 
 

@@ -16,6 +16,7 @@ from manager.diagnosis import route_problems
 from manager.routes import proxy_service
 from manager.routes.status import statuses
 from manager.routes.traffic import STEP, Traffic
+from node.listeners.leader_proxy import ANSWER_S
 from tests.support import build
 from tests.support.memory_proposer import memory_store
 
@@ -93,7 +94,8 @@ async def site(monkeypatch) -> AsyncIterator[Site]:
         ("web", "no-task", "no-task", "off", State.FAILED, ["error"]),
         ("web", 500, 500, "/", State.UNVERIFIED, ["error"]),
         ("web", 200, "", "/", State.UNVERIFIED, []),
-        ("php", 500, 500, "/", State.READY, ["error"]),
+        ("php", 500, 500, "/", State.UNVERIFIED, ["error"]),
+        ("php", 500, 200, "/", State.READY, []),
     ],
 )
 async def test_verdict_and_diagnosis(site, name, before, after, check, state, severities) -> None:
@@ -115,6 +117,27 @@ async def test_an_answer_by_the_old_labels_proves_nothing(site: Site) -> None:
     await site.store.update(lambda tx: tx.put(replace(web, spec=spec)))
     asyncio.get_running_loop().call_later(2, setattr, site, "answer", "no-task")
     assert await site.state("web", after_s=80) is State.FAILED
+
+
+@pytest.mark.parametrize(("after", "state"), [(200, State.READY), (500, State.UNVERIFIED)])
+async def test_a_new_leader_tries_the_routes_in_front_of_a_backend(site, after, state) -> None:
+    await site.change("php", 200, after)
+    site.checks = route_checks.RouteChecks(site.store, "")
+    async with asyncio.TaskGroup() as group:
+        task = group.create_task(site.checks.run())
+        assert await site.state("php") is state
+        task.cancel()
+
+
+async def test_slow_errors_are_reported_before_a_follower_gives_up(site, monkeypatch) -> None:
+    async def slowly(*arguments):
+        await asyncio.sleep(10)
+        return await site.tried(*arguments)
+
+    await site.change("web", 200, 500)
+    monkeypatch.setattr(route_problems, "tried", slowly)
+    async with asyncio.timeout(ANSWER_S):
+        assert await site.severities() == ["error"]
 
 
 async def test_a_single_error_is_no_problem(site: Site) -> None:
