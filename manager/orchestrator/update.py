@@ -222,6 +222,7 @@ def advance(
     service = context.service
     _close_surplus(context, task_plan)
     if is_paused(service):
+        _stop_held_back(context, task_plan)
         return service
     slots = [slot for key, slot in task_plan.slots().items() if updatable(key)]
     waiting = [slot for slot in slots if _needs_update(context, slot)]
@@ -274,6 +275,18 @@ def _close_surplus(context: ServiceContext, task_plan: TaskPlan) -> None:
         )
         for task in slot.active if replaces else clean:
             if task is not best:
+                task_plan.desire(task, TaskState.SHUTDOWN)
+
+
+def _stop_held_back(context: ServiceContext, task_plan: TaskPlan) -> None:
+    """Stop new tasks that have failed their status check, where the old task still serves.
+
+    Otherwise they would take over unattended, as after a reboot, with nothing to compare them to.
+    """
+    for slot in task_plan.slots().values():
+        for task in slot.active:
+            is_held = task.status.reason is Reason.BAD_RESPONSE
+            if is_held and _runs(context, slot) and not _dirty(context, task):
                 task_plan.desire(task, TaskState.SHUTDOWN)
 
 

@@ -50,7 +50,7 @@ class Progress:
     `overtaken` says what somebody else has done with the service. `tasks` are those that count.
     `blocked` says why a task that it needs is not even created. `doubt` says why waiting will
     not show whether it works. Failures before `since` do not count. `is_live`: all its tasks run
-    with the new spec, but they are still watched.
+    with the new spec, but they are still watched. `awaited` are the services that hold it up.
     """
 
     text: str
@@ -64,6 +64,7 @@ class Progress:
     doubt: str = ""
     since: dt.datetime | None = None
     is_live: bool = False
+    awaited: Sequence["Progress"] = ()
 
     @property
     def state(self) -> State:

@@ -5,13 +5,15 @@ import dataclasses
 import datetime as dt
 from collections.abc import AsyncGenerator, Sequence
 
+from msgspec.structs import replace
+
 from common.clock import Clock
 from common.model.base import Model
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.verdict import State
-from manager.orchestrator import update
+from manager.orchestrator import dependencies, update
 from manager.orchestrator.reconcile_state import (
     has_completed,
     is_active,
@@ -60,7 +62,7 @@ async def reports(
     """
     sent, sent_at = None, clock.now()
     since = max([sent_at - _REQUEST_TIME, *(one.updated_at for one in services)])
-    setbacks = Setbacks(sent_at, has_dependencies=len(services) > 1)
+    setbacks = Setbacks(sent_at)
 
     def read(view: View, now: dt.datetime) -> Found:
         return {
@@ -108,20 +110,38 @@ def _of_change(
     found = progress.of_service(view, service, now, since)
     if found.is_ready and status is not None and update.has_failed_move(service):
         return dataclasses.replace(found, is_ready=False, failure=status.message)
-    if found.is_ready and not rollback and _lacks_new_replicas(service, found.tasks):
+    if found.is_ready and not rollback and _lacks_new_replicas(service, found):
         return dataclasses.replace(found, is_ready=False, doubt="")
     if found.is_ready and service.spec.mode.global_job and (left := _count_lost(view, found.tasks)):
         nodes = f"{left} node{'s' * (left > 1)} (down or drained)"
         failure = f"the job has not completed on {nodes}; see: shoal node ls"
         return Progress("not completed", failure=failure)
+    if progress.update_waits(service) or any(t.waits_for for t in found.tasks if is_active(t)):
+        awaited = [progress.of_service(view, one, now, since) for one in _awaited(view, service)]
+        return dataclasses.replace(found, awaited=awaited)
     return found
 
 
-def _lacks_new_replicas(service: Service, tasks: Sequence[Task]) -> bool:
+def _awaited(view: View, service: Service) -> list[Service]:
+    """Return the services that hold up `service` or its update, directly or through others."""
+    found, queue = dict[str, Service](), [service]
+    while queue:
+        for _, other in dependencies.unmet(view, queue.pop()):
+            if other is not None and other.id not in found:
+                found[other.id] = other
+                queue.append(other)
+    return [*found.values()]
+
+
+def _lacks_new_replicas(service: Service, found: Progress) -> bool:
     """An absent node excuses replicas in an update, but not if they are what the user wants."""
-    before = defaults.replicas(service.previous_spec) if service.previous_spec else 0
-    has_grown = service.spec.mode.name == "replicated" and defaults.replicas(service.spec) > before
-    return has_grown and any(is_active(task) and is_unassigned(task) for task in tasks)
+    spec, before = service.spec, service.previous_spec
+    is_scaled = spec.mode.name == "replicated" and (
+        before is None
+        or defaults.replicas(spec) > defaults.replicas(before)
+        or (replace(before, mode=spec.mode) == spec and not found.doubt)
+    )
+    return is_scaled and any(is_active(task) and is_unassigned(task) for task in found.tasks)
 
 
 def _count_processes(view: View, service: Service) -> int:

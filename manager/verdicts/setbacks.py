@@ -33,14 +33,9 @@ class Failure(NamedTuple):
 
 
 class Setbacks:
-    """Follows the services of one change through repeated calls of `look`.
+    """Follows the services of one change through repeated calls of `look`."""
 
-    `has_dependencies`: these include the services that they wait for. Otherwise such a wait has no
-    limit, because nothing is known about its progress.
-    """
-
-    def __init__(self, now: dt.datetime, *, has_dependencies: bool = True) -> None:
-        self._has_dependencies = has_dependencies
+    def __init__(self, now: dt.datetime) -> None:
         # The ids of the failed tasks of each slot, and when the first one was seen
         self._failures: dict[Place, tuple[set[str], dt.datetime]] = {}
         self._starting_at = self._pulling_at = now  # when a task last did this
@@ -57,6 +52,7 @@ class Setbacks:
     def look(self, found: Iterable[Progress], now: dt.datetime) -> Failure | None:
         """Take note of the tasks. Return a failure if waiting is useless."""
         left = [(one, one.service) for one in found if one.service and not one.is_ready]
+        left += [(dep, dep.service) for one, _ in left for dep in one.awaited if dep.service]
         failed = [
             (service, task)
             for one, service in left
@@ -68,6 +64,8 @@ class Setbacks:
             for activity, reason in self._states(service, one.tasks)
         ]
         states += [(Activity.BLOCKED, one.blocked, of) for one, of in left if one.blocked]
+        # A dependency that runs has yet to complete.
+        states += [(Activity.TRYING, "", of) for one, of in left if one.is_ready]
         if not states:
             self._moved_at = now
             return None
@@ -80,7 +78,7 @@ class Setbacks:
             if count := self._attempts_in_vain(crashing, task, now):
                 text = f"{crashing.spec.name}: a task failed {count} times: {ending(task)}"
                 return Failure(text, task)
-        if not reason or (activity is Activity.IDLE and not self._has_dependencies):
+        if not reason:
             self._moved_at = now
         specs = service.spec, service.previous_spec or service.spec
         stop_time = max(defaults.stop_time(spec.task_template) for spec in specs)

@@ -23,7 +23,7 @@ from manager.scheduler.scheduler import Scheduler
 from manager.verdicts import progress
 from manager.verdicts.service_changes import reports
 from tests.support import build
-from tests.support.fake_agents import FakeAgents, Leader, running
+from tests.support.fake_agents import FakeAgents, Leader, image_of, running
 from tests.support.memory_proposer import LoopClock, memory_store
 from tests.unit.manager.api.conftest import World
 
@@ -141,10 +141,27 @@ async def test_scaling_to_zero_waits_until_the_tasks_have_stopped(cluster):
     assert all(task.status.state.has_ended for task in cluster.store.view().all(Task))
 
 
-async def test_a_dependency_is_awaited_without_a_limit_unless_it_is_judged_too(cluster):
+async def test_a_crashing_dependency_ends_the_wait(cluster):
     await cluster.create("db", image="crash")
     await cluster.create(labels={"shoal.depends_on": "db:healthy"})
     assert (await cluster.verdict(["web", "db"])).reason.startswith("db: a task failed")
+    assert (await cluster.verdict()).reason.startswith("db: a task failed")
+
+
+@pytest.mark.parametrize("names", [["web"], ["web", "api"]])
+async def test_a_slow_dependency_is_awaited(cluster, names):
+    cluster.agents.starts_s = 90
+    await cluster.create("db")
+    await cluster.create("api", labels={"shoal.depends_on": "db:healthy"})
+    await cluster.create(labels={"shoal.depends_on": "api:healthy"})
+    await asyncio.sleep(1)
+    cluster.agents.starts_s = 0.1
+    assert (await cluster.verdict(names)).verdict == "ready"
+
+
+async def test_a_running_dependency_has_time_to_complete(cluster):
+    await cluster.create("migrate", restart=ON_FAILURE)
+    await cluster.create(labels={"shoal.depends_on": "migrate:completed"})
     with pytest.raises(TimeoutError):
         await cluster.verdict()
 
@@ -230,8 +247,9 @@ async def test_an_absent_node_does_not_excuse_replicas_that_were_just_asked_for(
     await cluster.put(replace(node, spec=replace(node.spec, availability=Availability.DRAIN)))
     await cluster.create(ports=[PORT])
     await cluster.verdict()
-    await cluster.change(ports=[PORT], replicas=2)
-    assert "could not start" in (await cluster.verdict()).reason
+    for _ in range(2):
+        await cluster.change(ports=[PORT], replicas=2)
+        assert "could not start" in (await cluster.verdict()).reason
     await cluster.change(ports=[PORT], replicas=2, image="web:2")
     assert (await cluster.verdict()).verdict == "ready"
 
@@ -249,3 +267,30 @@ async def test_a_cancelled_run_stays_so_if_the_scheduler_sees_it_first(cluster):
     await cluster.store.update(cancel)
     await asyncio.sleep(30)
     assert [time_limit.is_interrupted(t) for t in cluster.store.view().all(Task)] == [True, True]
+
+
+@pytest.mark.parametrize("then", ["wait", "crash", "drain", "repeat"])
+async def test_a_release_that_failed_its_status_check_runs_only_if_repeated(cluster, then):
+    spec = {"replicas": 2, "update": UpdateConfig(order="start-first")}
+    await cluster.create(image="old", **spec)
+    await cluster.verdict()
+    cluster.agents.starts_s = 100
+    await cluster.change(image="new", **spec)
+    await asyncio.sleep(30)
+    cluster.agents.starts_s = 0.1
+    tasks = {(image_of(task), task.slot): task for task in cluster.store.view().all(Task)}
+    bad = TaskStatus(state=TaskState.STARTING, err="500", reason_code=Reason.BAD_RESPONSE.value)
+    await cluster.put(replace(tasks["new", 1], status=bad))
+    report = await cluster.verdict()
+    assert (report.verdict, report.failed_task) == ("failed", tasks["new", 1].id)
+    if then == "crash":
+        await cluster.report(TaskState.FAILED, err="exit 1")
+    elif then == "drain":
+        node = cluster.store.view().get(Node, tasks["old", 1].node_id)
+        await cluster.put(replace(node, spec=replace(node.spec, availability=Availability.DRAIN)))
+    elif then == "repeat":
+        await cluster.change(image="new", **spec)
+        assert (await cluster.verdict()).verdict == "ready"
+    await asyncio.sleep(200)
+    images = [image_of(task) for task in running(cluster.store.view().find(Task))]
+    assert images == ["new" if then == "repeat" else "old"] * 2

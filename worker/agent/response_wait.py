@@ -1,7 +1,7 @@
 """Decides how long a new task may answer with errors before its update fails. Does no I/O.
 
-The task stays in the state STARTING, and so gets no requests. As in `port_wait.py`, it is not
-stopped at the limit.
+The task stays in the state STARTING, and so gets no requests. Only the leader stops it, when it
+gives up the update.
 """
 
 from common.model.extension_labels import ROUTE_CHECK

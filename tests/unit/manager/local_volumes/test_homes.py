@@ -53,7 +53,7 @@ async def label(disks: Disks, node_id: str, **labels: str) -> None:
 def ends_a_deployment(disks: Disks, service: Service) -> bool:
     """Whether a command that waits for `service` gives up after a minute."""
     view, start = disks.world.store.view(), service.created_at
-    setbacks = Setbacks(start, has_dependencies=False)
+    setbacks = Setbacks(start)
     found = [of_service(view, view.get(Service, service.id), start)]
     looks = (setbacks.look(found, start + dt.timedelta(seconds=s)) for s in (0, 60))
     return [failure is not None for failure in looks] == [False, True]
