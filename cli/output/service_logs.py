@@ -11,6 +11,7 @@ import itertools
 import os
 import queue
 import re
+import stat
 import sys
 import threading
 from collections.abc import Iterable, Iterator
@@ -209,17 +210,26 @@ def show_logs(client: Client, refs: tuple[str, ...], query: LogQuery, name: Name
     logs = [read(ref, log) for ref, log in zip(refs, found, strict=True)]
     end_with_reader()
     prefixes = _Prefixes()
+    # As in Compose, `stack logs | grep` gets all lines. Redirections still separate the streams.
+    is_merged = bool(name and name.stack) and _is_piped()
     for line in _as_they_arrive(logs) if query.follow else _by_time(heapq.merge(*logs)):
         time = line.time if query.timestamps else ""
         before = prefixes.before(name(line.task_id)) if name and line.task_id else ""
         end = "" if line.text.endswith("\n") else "\n"
-        # As in Compose, the tasks of a stack have one stream.
-        is_apart = line.stream == 2 and not (name and name.stack and line.task_id)
+        is_apart = line.stream == 2 and not (is_merged and line.task_id)
         draw(f"{time}{before}{line.text}{end}", nl=False, err=is_apart, color=True)
     if name and starts and not query.tail.isdecimal():
         click.echo(printable(_beginnings(starts, sorted(name.down))), err=True)
     if errors:
         raise CliError("\nError: ".join(errors))
+
+
+def _is_piped() -> bool:
+    try:
+        mode = os.fstat(sys.stdout.fileno()).st_mode
+    except (AttributeError, OSError, ValueError):  # it is closed
+        return False
+    return stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode)
 
 
 def _beginnings(starts: dict[str, str], down: list[str]) -> str:

@@ -1,7 +1,9 @@
 """Tests the text before each line of a service's log."""
 
+import contextlib
 import datetime as dt
 import io
+import os
 from types import SimpleNamespace
 from typing import Any
 
@@ -133,7 +135,18 @@ def test_stack_log_is_in_order_of_time(shop: dict[str, bytes]) -> None:
         "worker.1@one | bye",
     ]
     start = f"{dt.datetime(2024, 5, 1, 10, tzinfo=dt.UTC).astimezone():%Y-%m-%d %H:%M}"
-    assert run.stderr == f"Note: these logs begin at {start}\n"
+    assert run.stderr == f"worker.1@one | no queue\nNote: these logs begin at {start}\n"
+
+
+def test_a_pipe_gets_both_streams_of_a_stack(
+    shop: dict[str, bytes], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(service_logs, "end_with_reader", lambda: None)
+    reader, writer = os.pipe()
+    with open(writer, "w") as pipe, contextlib.redirect_stdout(pipe):
+        shoal.main(["-H", "unix:///none", "stack", "logs", "shop"], standalone_mode=False)
+    with open(reader) as pipe:
+        assert "no queue" in pipe.read()
 
 
 @pytest.mark.parametrize(
