@@ -174,8 +174,11 @@ def spec_of(
     those of the `running` stack. Raises CliError.
     """
     stored = running.inputs if running is not None else None
-    # A user of the console has seen the text, and so becomes its author.
-    inputs = inputs or (stored and replace(stored, limited_to=None))
+    if inputs is None and stored is not None:
+        # A user of the console has seen the text, but not the values from the author's shell.
+        unseen = stored.shell if stored.limited_to is not None else {}
+        untrusted = tuple(sorted({*stored.untrusted, *unseen}))
+        inputs = replace(stored, limited_to=None, untrusted=untrusted)
     before, values = {}, dict[str, str]()
     if deployed:
         with contextlib.suppress(Invalid):  # any client can store any text

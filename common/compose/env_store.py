@@ -25,6 +25,7 @@ class EnvStore:
         self.chosen: dict[str, list[Line]] = {}
         self.missing: set[str] = set()  # the files that the checkout lacks
         self.overruled: dict[str, None] = {}  # pinned variables that differ in the checkout
+        self.untrusted: set[Line] = set()  # chosen lines that only the role deploy has written
         self.project_files: list[str] = []
         self.scopes: dict[str, Scope] = {}
         self._stored = {file.path: lines_of(file) for file in (inputs or StackInputs()).files}
@@ -53,10 +54,16 @@ class EnvStore:
 
     def choose(self, key: str, local: Sequence[Line] | None) -> list[Line]:
         """Return the lines for the file `key`. `local` is None if the checkout lacks it."""
+        self.chosen[key] = found = self._merge(key, local)
+        names = {*self.inputs.untrusted} if self.inputs else set()
+        own = {(one.name, one.text) for one in local or () if one.place}
+        self.untrusted |= {v for v in found if v.name in names and (v.name, v.text) not in own}
+        return found
+
+    def _merge(self, key: str, local: Sequence[Line] | None) -> list[Line]:
         stored = self._stored.get(key, [])
         if local is None or self._overwrite:
-            self.chosen[key] = list(stored if local is None else local)
-            return self.chosen[key]
+            return list(stored if local is None else local)
         every = (*self._stored.get(PROJECT, ()), *stored)
         pins = {one.name: one for one in every if one.is_pinned}
         texts = {one.name: one.text for one in local}
@@ -66,12 +73,11 @@ class EnvStore:
         kept = [
             one for one in stored if one.name not in texts and (one.is_pinned or key == PROJECT)
         ]
-        self.chosen[key] = [
+        return [
             *(one for one in kept if not names_in(one.text or "")),
             *(pins.get(one.name, one) for one in local),
             *(one for one in kept if names_in(one.text or "")),
         ]
-        return self.chosen[key]
 
 
 def lines_of(file: EnvFile) -> list[Line]:

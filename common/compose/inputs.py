@@ -1,5 +1,6 @@
 """Finds what a stack has to store about the variables of its project. Does no I/O."""
 
+import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -19,6 +20,12 @@ from common.errors import Invalid
 from common.model.stack_inputs import PROJECT, EnvFile, StackInputs, Variable
 
 _SETTINGS = ("COMPOSE_FILE", "COMPOSE_PATH_SEPARATOR", "COMPOSE_PROFILES")
+# Keys of a service that name no file of the checkout, and whose effect the leader can authorize
+_PLAIN_KEYS = (
+    "command", "cpus", "deploy", "entrypoint", "environment", "expose", "healthcheck", "hostname",
+    "labels", "mem_limit", "ports", "restart", "scale", "user", "working_dir", "container_name",
+)  # fmt: skip
+_TAG = re.compile(r":(?![-?+])[^/]*\Z")
 
 
 def inputs_of(project: Project, profiles: Iterable[str], built: Collection[str]) -> StackInputs:
@@ -39,6 +46,8 @@ def inputs_of(project: Project, profiles: Iterable[str], built: Collection[str])
     # Those of the profiles that are not deployed this time
     unread = service_files(project) - chosen.keys()
     files += [file for file in before.files if file.path in unread]
+    taken = {line.name for line in store.untrusted}
+    unseen = {v.name for f in files for v in f.variables if f.path in unread or v.name in taken}
     return StackInputs(
         files=tuple(sorted(files, key=lambda file: file.path)),
         project_files=tuple(store.project_files) if is_complete else before.project_files,
@@ -47,7 +56,33 @@ def inputs_of(project: Project, profiles: Iterable[str], built: Collection[str])
         shell=shell,
         scopes=store.scopes,
         fixed=fixed,
+        untrusted=tuple(sorted(unseen.intersection(before.untrusted))),
     )
+
+
+def unsafe_uses(project: Project) -> dict[str, str]:
+    """Return the untrusted variables that could reach this computer's files or shell, and how."""
+    store, found = project.env_store, dict[str, str]()
+    for line in store.untrusted:
+        for name in sorted(_references(line) & project.shell.keys()):
+            found[line.name] = f"reads ${name} of your shell"
+    sources = {line.name: line.name for line in store.untrusted if line.name not in project.shell}
+    for line in (one for lines in store.chosen.values() for one in lines):
+        for name in sorted(_references(line) & sources.keys()):
+            sources.setdefault(line.name, sources[name])
+    uses = dict.fromkeys((*_SETTINGS, "COMPOSE_ENV_FILES", "HOME"), "the choice of files")
+    uses |= dict.fromkeys(_passed_names(project, "args"), "build.args")
+    for keys, text in project.origins:
+        match keys:
+            case ("services", _, "image"):  # the leader does not ask an admin for a login
+                uses |= dict.fromkeys(names_in(_TAG.sub("", text)), path(keys))
+            case ("services", _, key, *_) if key in _PLAIN_KEYS:
+                pass
+            case ("name",) | ("configs", _, "content"):
+                pass
+            case _ if not str(keys[0]).startswith("x-"):  # an anchor counts where it is used
+                uses |= dict.fromkeys(names_in(text), path(keys))
+    return {sources[n]: f"is part of {uses[n]}" for n in sorted(sources) if n in uses} | found
 
 
 def used_names(project: Project) -> set[str]:
@@ -140,11 +175,15 @@ def _with_references(project: Project, names: set[str]) -> set[str]:
     """Add the names that these variables, and the services' env files, are made from."""
     names, chosen = set(names), project.env_store.chosen
     for line in (one for key, lines in chosen.items() if key != PROJECT for one in lines):
-        names |= {line.name} if line.text is None else names_in(line.text)
+        names |= _references(line)
     for line in reversed(chosen.get(PROJECT, [])):
         if line.name in names:
             names |= names_in(line.text or "")
     return names
+
+
+def _references(line: Line) -> set[str]:
+    return {line.name} if line.text is None and not line.is_pinned else names_in(line.text or "")
 
 
 def _passed_names(project: Project, key: str) -> set[str]:

@@ -37,6 +37,7 @@ class StackInputs(Model, frozen=True, kw_only=True):
     scopes: dict[str, Scope] = {}  # of the objects from included files, such as services.db
     fixed: dict[str, str] = {}  # variables whose values are part of `template`, and at which key
     limited_to: tuple[str, ...] | None = None  # the stacks of the role that has written `template`
+    untrusted: tuple[str, ...] = ()  # variables that the role deploy has stored
 
     def __repr__(self) -> str:
         return f"StackInputs({len(self.files)} files)"

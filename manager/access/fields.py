@@ -97,7 +97,9 @@ WRITTEN: dict[type[Struct], Fields] = {
         "name labels services networks secrets configs source credentials kept_secrets kept_configs"
         " inputs"
     ),
-    StackInputs: Fields("files project_files template directory shell scopes fixed limited_to"),
+    StackInputs: Fields(
+        "files project_files template directory shell scopes fixed limited_to untrusted"
+    ),
     EnvFile: Fields("path variables"),
     Variable: Fields("name text is_pinned"),
     RegistryAuth: Fields("username password auth serveraddress identitytoken registrytoken"),

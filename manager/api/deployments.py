@@ -235,6 +235,8 @@ class Deployments:
         if (caller := restricted_caller()) is not None:
             shares.check(tx, wanted, wanted.events, caller)
         _judge(tx, wanted)
+        if target is None:  # a rollback has specs that were authorized
+            stack_inputs.check_untrusted(tx, wanted, spec)
         if request.rollback_on_failure:
             self._check_way_back(wanted, earlier)
         stack = contents.with_asked_scale(contents.copy_of(wanted, name), spec)

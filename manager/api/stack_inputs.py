@@ -5,11 +5,17 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from common.errors import Forbidden
-from common.model.access import AccessRole
+from common.errors import Forbidden, Hidden
+from common.model.access import AccessRole, UnprovenImages
+from common.model.audit import clipped
 from common.model.caller import acting_as, current_caller, restricted_caller
+from common.model.service import Service
 from common.model.stack import Stack, StackPart, StackSpec
 from common.model.stack_inputs import StackInputs, changed_names
+from manager.access.judge import judge
+from manager.deployments import history
+from manager.specs.stacks import of_stack
+from manager.store.view import Tx, View
 
 
 def to_store(old: Stack | None, spec: StackSpec) -> StackInputs | None:
@@ -18,9 +24,22 @@ def to_store(old: Stack | None, spec: StackSpec) -> StackInputs | None:
         return before and replace(before, template=None, shell={})
     if (caller := restricted_caller()) is None:
         return spec.inputs
-    is_same = old is not None and _template(old) == _template(spec)
-    limit = before.limited_to if before is not None and is_same else caller.stacks
-    return replace(spec.inputs, limited_to=limit)
+    before = before or StackInputs()
+    names = {one.name for file in spec.inputs.files for one in file.variables}
+    names &= {*before.untrusted, *changed_names(before, spec.inputs)}
+    return replace(spec.inputs, limited_to=caller.stacks, untrusted=tuple(sorted(names)))
+
+
+def for_caller(view: View, name: str) -> StackInputs | None:
+    """Return the inputs of a stack, marked with what the caller must not take on trust."""
+    inputs = next((stack.inputs for stack in view.find(Stack, name=name)), None)
+    if inputs is None or restricted_caller() is not None:
+        return inputs and replace(inputs, untrusted=())
+    # After it has removed an admin's service, a role can replace the image and files of that name.
+    ids = {step.service_id for last in history.of(view, name)[:1] for step in last.steps} - {""}
+    if ids - {service.id for service in of_stack(view, name, Service)}:
+        return replace(inputs, limited_to=inputs.limited_to or (name,))
+    return inputs
 
 
 def changes(old: Stack | None, spec: StackSpec) -> Iterator[StackPart]:
@@ -43,12 +62,23 @@ def with_rights_of_author(spec: StackSpec) -> Iterator[None]:
             yield
     except Forbidden as error:
         raise Forbidden(
-            f"the role deploy has written the compose file of {spec.name}, so its limits apply "
-            f"({error}); first deploy the stack from your checkout"
+            f"the role deploy may have changed {spec.name} since an admin deployed it, so its "
+            f"limits apply ({error}); first deploy the stack from your checkout"
         ) from error
 
 
-def _template(stack: Stack | StackSpec) -> str | None:
-    if stack.inputs is None or stack.inputs.template is None:
-        return None
-    return stack.inputs.template or stack.source
+def check_untrusted(before: View, after: Tx, spec: StackSpec) -> None:
+    """Raise Forbidden if an admin uses a role's variables beyond the limits of that role."""
+    caller, names = current_caller(), spec.inputs.untrusted if spec.inputs else ()
+    if caller is None or not caller.is_admin or not names:
+        return
+    role = replace(caller, name="that role", role=AccessRole.DEPLOY, stacks=(spec.name,))
+    try:
+        with contextlib.suppress(UnprovenImages):  # the client lets them choose only tags
+            judge(before, after, after.events, role)
+    except (Forbidden, Hidden) as error:
+        raise Forbidden(
+            f"the role deploy has stored {clipped(', '.join(names))}, so its limits apply "
+            f"({error}); check the values with `shoal stack env get {spec.name} NAME`, then run: "
+            f"shoal stack deploy --trust-env {spec.name}"
+        ) from error

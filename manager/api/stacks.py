@@ -124,8 +124,7 @@ class Stacks:
         for last in history.of(view, name)[:1]:
             if last.state != SUCCEEDED:
                 found = replace(found, pending=contents.of(last).stack.services)
-        stack = next(iter(view.find(Stack, name=name)), None)
-        return replace(found, inputs=stack.inputs if stack else None)
+        return replace(found, inputs=stack_inputs.for_caller(view, name))
 
     async def deploy(self, spec: StackSpec, *, prune: bool = True) -> Outcome:
         """Deploy a stack. With `prune`, remove its objects that are not in `spec`.

@@ -15,6 +15,7 @@ import msgspec
 from common.compose.spec_diff import short_digest
 from common.docker.privileges import non_default_fields
 from common.model.audit import clipped
+from common.model.stack_inputs import StackInputs, changed_names
 
 # Fields whose texts are names, paths, addresses or keywords
 _SHOWN = {
@@ -53,7 +54,10 @@ def _of_structs(old: Any, new: Any, path: str, parent: str = "") -> Iterator[str
             continue  # the record has the name
         if field == "labels" and parent == "container_spec":
             label = "ContainerLabels"
-        if isinstance(before if after is None else after, msgspec.Struct):
+        if isinstance(after, StackInputs):
+            if names := changed_names(before or StackInputs(), after):
+                yield f"Variables: {', '.join(names)}"
+        elif isinstance(before if after is None else after, msgspec.Struct):
             inner = path if field in _GROUPS else f"{path}{label}."
             lines = list(_of_structs(before, after, inner, field))
             yield from lines

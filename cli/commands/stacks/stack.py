@@ -136,6 +136,11 @@ _overwrite_option = click.option(
     is_flag=True,
     help="Let the env files here replace the stored ones, with what `stack env` has changed.",
 )
+_trust_option = click.option(
+    "--trust-env",
+    is_flag=True,
+    help="Approve the variables that the role deploy has stored, even for paths and privileges.",
+)
 _verbose_option = click.option(
     "--verbose", is_flag=True, help="Also print the notes that need no action."
 )
@@ -144,6 +149,7 @@ _verbose_option = click.option(
 @stack.command()
 @_file_options
 @_overwrite_option
+@_trust_option
 @_build_option
 @_socket_option
 @path_option
@@ -183,6 +189,7 @@ def deploy(
     env_files: tuple[Path, ...],
     profiles: tuple[str, ...],
     overwrite_env: bool,
+    trust_env: bool,
     build_all: bool,
     docker_socket: str,
     path_flags: tuple[str, ...],
@@ -210,7 +217,9 @@ def deploy(
 
     waiting = Waiting(**how)
     wish = _request(files, env_files, name, overwrite_env=overwrite_env)
-    read, earlier, deployed = _read_with_stored(client, wish, profiles, build_all=build_all)
+    read, earlier, deployed = _read_with_stored(
+        client, wish, profiles, build_all=build_all, trust_env=trust_env
+    )
     spec, builds, project, directory = read
     if no_cache:
         builds = {service: replace(one, no_cache=True) for service, one in builds.items()}
@@ -319,6 +328,7 @@ stack.add_command(rollback)
 @stack.command()
 @_file_options
 @_overwrite_option
+@_trust_option
 @_build_option
 @_socket_option
 @path_option
@@ -333,6 +343,7 @@ def plan(
     env_files: tuple[Path, ...],
     profiles: tuple[str, ...],
     overwrite_env: bool,
+    trust_env: bool,
     build_all: bool,
     docker_socket: str,
     path_flags: tuple[str, ...],
@@ -351,7 +362,9 @@ def plan(
     from cli.daemon import deployed_stack
 
     wish = _request(files, env_files, name, overwrite_env=overwrite_env)
-    read, earlier, deployed = _read_with_stored(client, wish, profiles, build_all=build_all)
+    read, earlier, deployed = _read_with_stored(
+        client, wish, profiles, build_all=build_all, trust_env=trust_env
+    )
     spec, builds, project, _ = read
     deployed_stack.complete(spec, project, deployed, docker_socket)
     _show_notes(project, verbose=verbose)
@@ -538,11 +551,17 @@ def _request(
 
 @_of_files
 def _read_with_stored(
-    client: Client, request: "Request", profiles: tuple[str, ...], *, build_all: bool
+    client: Client,
+    request: "Request",
+    profiles: tuple[str, ...],
+    *,
+    build_all: bool,
+    trust_env: bool,
 ) -> tuple[_Read, "History | None", "Deployed"]:
     """Read the deployed stack, and then the compose files with its variables. Raises CliError."""
     from msgspec.structs import replace
 
+    from cli.commands.stacks.stack_variables import check_trust
     from cli.daemon.deployed_stack import read_deployed
     from common.compose.inputs import inputs_of
     from common.compose.project import name_of
@@ -563,8 +582,12 @@ def _read_with_stored(
         except CliError as in_files:  # both, as the cluster may have what the files lack
             error.args = (f"{in_files}\nError: {error}",)
         raise
-    request = replace(request, name=name, stored=deployed.inputs)
+    stored = deployed.inputs
+    if stored is not None and trust_env:
+        stored = replace(stored, untrusted=())
+    request = replace(request, name=name, stored=stored)
     read = _read(request, read_file, profiles, build_all=build_all, defer_unsupported=True)
+    check_trust(read.project)
     if takes_inputs(earlier):
         inputs = inputs_of(read.project, profiles or read.project.profiles, read.builds)
         read.spec["Inputs"] = to_builtins(inputs)

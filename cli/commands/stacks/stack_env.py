@@ -270,4 +270,5 @@ def _pin(inputs: StackInputs, name: str, value: str | None, paths: Collection[st
         inputs,
         files=tuple(EnvFile(path=path, variables=files[path]) for path in sorted(files)),
         shell={n: v for n, v in inputs.shell.items() if n != name or PROJECT not in paths},
+        untrusted=tuple(n for n in inputs.untrusted if n != name or PROJECT not in paths),
     )

@@ -8,12 +8,22 @@ import click
 from cli.daemon.errors import CliError
 from cli.output import format as fmt
 from common.compose.containers import Spec
-from common.compose.inputs import emptied_names, used_names
+from common.compose.inputs import emptied_names, unsafe_uses, used_names
 from common.compose.project import Project
 from common.compose.translations import Deployed
 from common.model.stack_inputs import PROJECT
 
 _NAMES_SHOWN = 10
+
+
+def check_trust(project: Project) -> None:
+    """Raise CliError if the role deploy could act with this user's rights through a variable."""
+    if uses := unsafe_uses(project):
+        found = fmt.printable(_listed(f"{name} {use}" for name, use in uses.items()))
+        raise CliError(
+            f"the role deploy has stored variables that need your approval: {found}; check them "
+            f"with `shoal stack env get {project.name} NAME`, then add --trust-env"
+        )
 
 
 def report(project: Project, spec: Spec, deployed: Deployed, *, quiet: bool, may_ask: bool) -> None:

@@ -12,6 +12,7 @@ from cli.console import stack_files
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError
 from cli.main import shoal
+from common.model.base import to_builtins
 from common.model.deployment import RUNNING, SUCCEEDED, Deployment
 from common.model.secret import Secret
 from common.model.service import Service
@@ -64,7 +65,10 @@ class Team:
             (self._directory / name / path).write_text(text)
 
     def change(self, kind, change):
-        self._loop.run(self.store.update(lambda tx: [tx.put(change(one)) for one in tx.find(kind)]))
+        self.update(lambda tx: [tx.put(change(one)) for one in tx.find(kind)])
+
+    def update(self, write):
+        self._loop.run(self.store.update(write))
 
     def run(self, line, *more, fails=False, **given):
         words = [*line.split(), *more]
@@ -201,7 +205,78 @@ def test_only_those_who_deploy_read_the_variables(team, role):
     team.run("stack deploy")
     team.role = role
     assert "needs the role deploy" in team.run("stack env get s UNUSED", fails=True)
-    assert "private" not in json.dumps(team.call("GET", "/shoal/stacks"))
+    paths = ["stacks", "stacks/s"]
+    if role == "view":
+        paths += ["stacks/s/deployments", "stacks/s/deployments/1", "audit"]
+        assert "Variables: KEY, PASSED, PASSWORD, UNUSED" in team.run("audit --format json")
+    for path in paths:
+        assert "private" not in json.dumps(team.call("GET", f"/shoal/{path}"))
+
+
+def store_as_ci(team, text, name="A"):
+    """Store a variable through the API, without the specs that would follow from it."""
+    team.role = "deploy"
+    inputs = team.call("GET", "/shoal/stacks/s", query={"inputs": 1})["Inputs"]
+    inputs["Files"] = [{"Path": "", "Variables": [{"Name": name, "Text": text, "IsPinned": True}]}]
+    stack = {"Name": "s", "Inputs": inputs, "Services": [to_builtins(team.web)]}
+    team.call("POST", "/shoal/stacks/s", stack, {"prune": False})
+    team.role = "admin"
+
+
+@pytest.mark.parametrize(
+    ("keys", "text", "refusal"),
+    [
+        ("volumes: ['/${A}:/data']", "etc", "A is part of services.web.volumes"),
+        ("env_file: '${DERIVED}'", "other", "A is part of services.web.env_file"),
+        ("environment: [A]", "${TOKEN}", "A reads $TOKEN of your shell"),
+        ("environment: [A], cap_add: [SYS_ADMIN]", "x", "has stored A, so its limits apply"),
+        ("ports: ['${A}:80']", "2375", "the published port 2375"),
+    ],
+)
+def test_an_admin_has_to_approve_a_value_that_gives_ci_more_rights(team, keys, text, refusal):
+    files = {".env": "A=81\nDERIVED=${A}.env", "81.env": "", "other.env": "OTHER=1"}
+    team.enter("ann", files | {"compose.yaml": f"services: {{web: {{image: web, {keys}}}}}"})
+    team.run("stack deploy s")
+    store_as_ci(team, text)
+    before, shell = team.web, {"TOKEN": "personal"}
+    assert refusal in team.run("stack deploy s", env=shell, fails=True)
+    assert team.web == before
+    team.run("stack deploy --trust-env s", env=shell)
+    assert team.web != before
+    team.run("stack deploy s", env=shell)
+
+
+def test_ci_does_not_choose_the_compose_file_of_an_admin(team):
+    team.enter("ann", {"compose.yaml": "services: {web: {image: web}}", "other.yaml": COMPOSE})
+    team.run("stack deploy s")
+    store_as_ci(team, "other.yaml", "COMPOSE_FILE")
+    assert "COMPOSE_FILE is part of" in team.run("stack deploy s", fails=True)
+
+
+def test_ordinary_values_of_ci_need_no_approval_and_do_not_get_one(team):
+    team.role = "deploy"
+    team.run("stack deploy")
+    team.run("stack env set s TAG=2 PASSWORD=new")
+    team.role = "admin"
+    team.enter("bob", FILES | {"web.conf": "b"})
+    team.run("stack deploy")
+    assert team.env == ENV | {"URL": "db://new"}
+    team.enter("bob", {"compose.yaml": COMPOSE.replace("web:${TAG:-1}", "${TAG:-1}:1")})
+    assert "TAG is part of services.web.image" in team.run("stack deploy", fails=True)
+
+
+@pytest.mark.parametrize("how", ["variable", "removal"])
+def test_a_set_by_an_admin_gives_no_privileges_to_what_ci_has_prepared(team, how):
+    web = "{image: web, cap_add: [SYS_ADMIN], environment: {A: '${A:-}', B: '${B:-}'}}"
+    team.enter("ann", {"compose.yaml": f"services: {{web: {web}, db: {{image: db}}}}"})
+    team.run("stack deploy s")
+    team.run("stack env set s B=1")
+    if how == "variable":
+        store_as_ci(team, "x")
+    else:
+        id = team.store.view().find(Service, name="s_web")[0].id
+        team.update(lambda tx: tx.delete(Service, id))
+    assert "its limits apply" in team.run("stack env set s B=2", fails=True)
 
 
 def test_the_file_of_a_role_gets_no_more_rights_from_an_admin_who_sets_a_variable(team):
