@@ -49,6 +49,9 @@ class EnvStore:
                 if self.has(path):
                     return self.choose(self.key(path), None), ""
             raise
+        if not text.strip() and not self._overwrite:  # from `touch`, or an unset secret of CI
+            self.missing.add(self.key(path))
+            return self.choose(self.key(path), None), ""
         local = env_files.raw_lines(text) if is_raw else env_files.lines(text, f"{name}: ")
         return self.choose(self.key(path), list(local)), text
 

@@ -78,6 +78,8 @@ def test_releases_a_password_and_a_rollback_with_one_env_file(cluster):
     assert shell.run("shoal stack exec notes app sh -c 'echo \"$DB_PASSWORD\"'") == f"{PASSWORD}\n"
     old = "shoal stack exec notes app psql postgresql://postgres:s3cret-old@db"
     assert "password authentication failed" in shell.run(old, 2)
+    shell.run(f"cd ci; {role}" + manual.on_lab("shoal stack env set notes LOG_LEVEL=warn"))
+    shell.run("cd bob; echo last >release;" + manual.on_lab("shoal stack deploy -d notes"))
     history = shell.run("shoal stack history notes; shoal service ls")
     assert "root (Ann)" in history
     assert not re.search(r"s3cret|shoal\.invalid", history)

@@ -1,7 +1,10 @@
 """What a stack keeps between deployments, with the real commands and the real API."""
 
 import asyncio
+import datetime as dt
+import io
 import json
+import random
 
 import pytest
 from aiohttp.test_utils import TestClient, TestServer
@@ -12,13 +15,19 @@ from cli.console import stack_files
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError
 from cli.main import shoal
+from common.backup.backup_key import new_backup_key
 from common.model.base import to_builtins
 from common.model.deployment import RUNNING, SUCCEEDED, Deployment
 from common.model.secret import Secret
 from common.model.service import Service
 from common.model.stack import Stack
+from manager.backup.live import live_backup
+from manager.backup.restore import _finished, read_backup
+from manager.backup.restored_state import restored
+from manager.store.view import View
 from node.api.app import make_app
 from node.listeners.leader_proxy import CALLER_HEADER
+from tests.support import build
 from tests.support.api_daemon import api_daemon
 
 COMPOSE = """
@@ -142,6 +151,34 @@ def test_a_set_value_reaches_all_its_uses_and_outlives_an_old_file(team, value):
         assert "hunter" not in said + team.run(line)
     team.run("stack rollback s")
     assert (team.env, team.run("stack env get s URL")) == (ENV, "db://hunter1\n")
+
+
+def test_a_restored_backup_has_the_variables_and_their_history(team):
+    team.run("stack deploy")
+    team.run("stack env set s PASSWORD=hunter2")
+    key, now = new_backup_key(random.Random(1)), dt.datetime.now(dt.UTC)
+    data = b"".join(live_backup(team.store, "m1", 1, now, is_current=True, key=key))
+    assert b"hunter" not in data
+    tables = read_backup(io.BytesIO(data), "backup", key).tables
+    state = View(_finished(restored(tables, build.node("m9"), 10**6)), 10**6)
+    kinds = Stack, Deployment
+    team.update(lambda tx: [tx.delete(kind, one.id) for kind in kinds for one in tx.find(kind)])
+    team.update(lambda tx: [tx.put(one) for kind in kinds for one in state.find(kind)])
+    team.enter("bob", FILES)
+    team.run("stack deploy")
+    assert team.env == ENV | {"URL": "db://hunter2"}
+    team.run("stack rollback s")
+    assert team.run("stack env get s PASSWORD") == "hunter1\n"
+
+
+def test_empty_env_files_count_as_missing(team):
+    team.run("stack deploy")
+    team.enter("ci", FILES | {".env": "", "app.env": "\n"})
+    assert "stored values of KEY" in team.run("stack deploy")
+    assert team.env == ENV
+    team.enter("ann", {"app.env": ""})
+    team.run("stack deploy --overwrite-env")
+    assert "KEY" not in team.env
 
 
 def test_files_change_all_but_what_stack_env_has_changed(team):
