@@ -15,6 +15,13 @@ import click
 from cli.commands.lazy import LazyCommands
 from cli.commands.services.service import show_services
 from cli.commands.stacks import preflight
+from cli.commands.stacks.project_options import (
+    build_option,
+    file_options,
+    overwrite_option,
+    socket_option,
+    trust_option,
+)
 from cli.commands.stacks.stack_deployments import (
     NOT_STORED,
     Waiting,
@@ -30,7 +37,6 @@ from cli.commands.stacks.stack_paths import path_option, show_paths
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError
 from cli.flags import types
-from cli.flags.option_groups import combined
 from cli.flags.resolve_image import pin_all, resolve_option
 from cli.output import format as fmt
 from cli.output.command import for_each, list_options, pass_client
@@ -75,83 +81,17 @@ def stack() -> None:
     """Deploy, show and remove stacks from compose files."""
 
 
-# The options for compose files and their variables.
-_file_options = combined(
-    click.option(
-        "-f",
-        "-c",
-        "--file",
-        "--compose-file",
-        "files",
-        multiple=True,
-        metavar="FILE",
-        help=(
-            "Compose file (-: standard input; default: compose.yaml). If you give several, "
-            "later ones override earlier ones."
-        ),
-    ),
-    click.option(
-        "--env-file",
-        "env_files",
-        multiple=True,
-        metavar="FILE",
-        type=click.Path(dir_okay=False, path_type=Path),
-        help=(
-            "Read the variables of the compose files from FILE (default: .env beside the "
-            "first one)."
-        ),
-    ),
-    click.option(
-        "--profile",
-        "profiles",
-        multiple=True,
-        metavar="NAME",
-        help=(
-            "Include the services of this profile ('*': of all profiles; default: "
-            "COMPOSE_PROFILES)."
-        ),
-    ),
-)
-
-
-_build_option = click.option(
-    "--build",
-    "build_all",
-    is_flag=True,
-    help="Also build services whose image: names a registry.",
-)
-
-
-_socket_option = click.option(
-    "--docker-socket",
-    default="",
-    metavar="NODE",
-    help=(
-        "Run the stack on the node with this hostname, and give its socket to the services that "
-        "mount Docker's. That makes them root. Later deployments keep it."
-    ),
-)
-_overwrite_option = click.option(
-    "--overwrite-env",
-    is_flag=True,
-    help="Let the env files here replace the stored ones, with what `stack env` has changed.",
-)
-_trust_option = click.option(
-    "--trust-env",
-    is_flag=True,
-    help="Approve the variables that the role deploy has stored, even for paths and privileges.",
-)
 _verbose_option = click.option(
     "--verbose", is_flag=True, help="Also print the notes that need no action."
 )
 
 
 @stack.command()
-@_file_options
-@_overwrite_option
-@_trust_option
-@_build_option
-@_socket_option
+@file_options
+@overwrite_option
+@trust_option
+@build_option
+@socket_option
 @path_option
 @click.option(
     "--rebuild", is_flag=True, help="Build even if no source has changed, as for a new base image."
@@ -326,11 +266,11 @@ stack.add_command(rollback)
 
 
 @stack.command()
-@_file_options
-@_overwrite_option
-@_trust_option
-@_build_option
-@_socket_option
+@file_options
+@overwrite_option
+@trust_option
+@build_option
+@socket_option
 @path_option
 @resolve_option
 @_verbose_option
@@ -394,7 +334,7 @@ def plan(
 
 
 @stack.command("config")
-@_file_options
+@file_options
 @_verbose_option
 @click.argument("name", metavar="[STACK]", required=False)
 @pass_client
