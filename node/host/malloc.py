@@ -5,8 +5,12 @@ import gc
 
 # Parameters of glibc's mallopt(3).
 _M_TRIM_THRESHOLD = -1
+_M_MMAP_THRESHOLD = -3
 _M_ARENA_MAX = -8
-_TRIM_BYTES = 64 * 1024
+# With lower limits, each buffer of a transfer gets new pages from the kernel. Their page faults
+# take four times as long as the transfer itself.
+_TRIM_BYTES = 4 << 20
+_MMAP_BYTES = 1 << 20
 
 # Number of new objects that starts Python's cyclic garbage collector. The default is 700, or 2000
 # since Python 3.13.
@@ -14,7 +18,7 @@ YOUNG_MAX = 5000
 
 
 def configure_malloc() -> None:
-    """Make glibc use one memory arena for all threads, and return more free memory to the kernel.
+    """Make glibc use one memory arena for all threads, and keep only a little free memory.
 
     By default, each thread has its own arena, which keeps free memory for this thread. The daemon's
     threads mostly wait for disks, so they rarely compete for a common arena. After a burst of 150
@@ -24,6 +28,7 @@ def configure_malloc() -> None:
     if mallopt is not None:
         mallopt(_M_ARENA_MAX, 1)
         mallopt(_M_TRIM_THRESHOLD, _TRIM_BYTES)
+        mallopt(_M_MMAP_THRESHOLD, _MMAP_BYTES)
 
 
 def freeze() -> None:
