@@ -269,6 +269,7 @@ def main() -> None:
     parser.add_argument("--round-trip", type=int, nargs="+", default=[0, 50], metavar="MS")
     # Compose refuses conda-forge's buildx, which does not know its own version.
     parser.add_argument("--buildx", type=Path, help="this plugin lets Compose use BuildKit")
+    parser.add_argument("--local-compose", action="store_true", help="give Compose no ssh or delay")
     options, has_failed = parser.parse_args(), False
     check_tools(options.buildx)
     with contextlib.ExitStack() as labs:
@@ -278,6 +279,8 @@ def main() -> None:
             labs.callback(lab.down)
         own_site = shoal_site(cluster, options.large)
         peer_site = compose_site(peer, options.large, options.buildx)
+        if options.local_compose:
+            peer_site.shell.environment["HOST"] = peer.machines[0].host
         for site in (own_site, peer_site):
             site.deploy("first")
         for delay in options.round_trip:

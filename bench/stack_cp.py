@@ -11,6 +11,7 @@ import re
 import time
 from pathlib import Path
 
+from bench.delay_relay import DelayRelay
 from lab import images
 from lab.cluster import Cluster
 from tests.support.laptop_shell import LaptopShell
@@ -46,16 +47,26 @@ def compare(shell: LaptopShell, title: str, megabytes: int, own: str, peer: str)
         print(f"  the daemon of {name} grew by {growth:.1f} MB, and used {used:.1f} s of CPU")
 
 
+def address(cluster: Cluster, machine: str, round_trip_ms: int) -> str:
+    ip = cluster.machine(machine).ip
+    if not round_trip_ms:
+        return f"ssh://root@{ip}"
+    relay = DelayRelay(cluster, (ip, 22))
+    relay.round_trip_s = round_trip_ms / 1000
+    return f"ssh://root@127.0.0.1:{relay.port}"
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--megabytes", type=int, default=2000)
     parser.add_argument("--via", choices=("m1", "m2", "m3"), default="m1", help="m3 has the task")
+    parser.add_argument("--round-trip", type=int, default=0, metavar="MS")
     options = parser.parse_args()
     cluster = Cluster("bench-copy")
     cluster.down()
     try:
         shell = LaptopShell(cluster)
-        shell.environment["SHOAL_HOST"] = f"ssh://root@{cluster.machine(options.via).ip}"
+        shell.environment["SHOAL_HOST"] = address(cluster, options.via, options.round_trip)
         cluster.load(images.web_archive(cluster.directory, 1, healthcheck=False))
         place = {"placement": {"constraints": ["node.hostname==m3"]}}
         web = {"image": "web:1", "volumes": ["data:/data"], "deploy": place}
@@ -66,7 +77,8 @@ def main() -> None:
         for number in range(count):
             (shell.home / f"files/{number}").write_bytes(data[number:] + data[:number])
         node, size = cluster.machine("m3"), count * FILE_MB
-        tar, cp = f"ssh root@{node.ip} tar -C {node.directory}", "shoal stack cp app"
+        host = address(cluster, node.name, options.round_trip)
+        tar, cp = f"ssh {host} tar -C {node.directory}", "shoal stack cp app"
         compare(shell, "upload", size, f"{cp} files web:/data", f"tar -c files | {tar} -x")
         peer = f"{tar} -c files | tar -xC back"
         compare(shell, "download", size, f"{cp} web:/data/files back", peer)
