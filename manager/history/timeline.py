@@ -165,9 +165,9 @@ class Timeline:
         said: list[tuple[str, str]] = []
         if action == "remove":
             said.append(("warning", "removed from the cluster"))
-        elif old is None:
-            said.append(("info", "joined the cluster"))
-        else:
+        elif new.description.hostname and not (old and old.description.hostname):
+            said.append(("info", "joined the cluster"))  # it has no name before its first session
+        elif old is not None:
             if old.status.state is not new.status.state:
                 if new.status.state is NodeState.DOWN:
                     reason = f": {new.status.message}" if new.status.message else ""

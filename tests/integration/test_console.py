@@ -55,6 +55,7 @@ services:
     depends_on: {{migrate: {{condition: service_completed_successfully}}}}
     ports: [{{target: 80, published: 8099, host_ip: 127.0.0.1, mode: host}}]
     deploy:
+      replicas: 1
       labels: {{shoal.route: "site.test:80"}}
       placement: {{constraints: [node.role == manager]}}
 """

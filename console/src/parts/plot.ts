@@ -33,6 +33,7 @@ export function drawUsage(element: HTMLElement, series: Series, what: Figure, sh
     {
       width: element.clientWidth,
       height: HEIGHT,
+      padding: [null, 32, null, null], // room for the last time
       legend: { show: false },
       cursor: { y: false },
       scales: {

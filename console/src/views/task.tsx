@@ -4,7 +4,7 @@ import type { ComponentChildren, JSX } from "preact";
 import { useCluster } from "../cluster";
 import { get } from "../daemon/api";
 import type { Health, Task as TaskObject, TaskUsage } from "../daemon/types";
-import { Ago, ErrorText, Facts, State } from "../parts/basics";
+import { Ago, ErrorText, Facts, State, useReveal } from "../parts/basics";
 import { bytes, cpus, portText, span, withoutSharedHost } from "../parts/format";
 import { useLoaded, useTicks } from "../parts/load";
 import { LogView } from "../parts/log_view";
@@ -108,6 +108,7 @@ function HealthChecks({ task, node, tick }: { task: TaskObject; node: string; ti
     async () => (isHere ? get<Container>(`/containers/${id}/json`) : undefined),
     [isHere, tick],
   );
+  const [isShown, checkbox] = useReveal("Show the command");
   const check = data?.Config.Healthcheck ?? task.Spec.ContainerSpec?.Healthcheck;
   const [kind, ...command] = check?.Test ?? [];
   const health = data?.State.Health;
@@ -126,7 +127,7 @@ function HealthChecks({ task, node, tick }: { task: TaskObject; node: string; ti
       title="Health"
       facts={[
         ["State", status && <State name={status} />],
-        ["Check", kind === undefined ? "the image's, if it has one" : <code>{command.join(" ")}</code>],
+        ["Check", kind === undefined ? "the image's, if it has one" : isShown ? <code>{command.join(" ")}</code> : checkbox],
         ["Interval", check?.Interval ? span(check.Interval / 1e9) : undefined],
         ["Last result", isHere ? result : id && <>on {node}: <code>shoal inspect {id.slice(0, 12)}</code></>],
       ]}
