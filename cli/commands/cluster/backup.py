@@ -260,7 +260,7 @@ def restore(
     detach: bool,
     name: str,
 ) -> None:
-    """Restore a file, a volume, or all volumes of a service or stack.
+    """Restore a file, a volume, a service or a stack.
 
     The service is stopped, and starts again with the restored files. If they cannot be restored,
     or you press Ctrl-C, it starts again with its old files. After a successful restore, the old

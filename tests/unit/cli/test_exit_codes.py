@@ -29,14 +29,17 @@ OTHERS = {
 # For commands that need more than a name for each required argument
 ARGUMENTS = {
     "access add": "--role admin x",
+    "backup cp": "x:/a b",
     "container cp": "x:/a b",
     "container update": "--memory 1g x",
     "image build": ".",
     "login": "-u me --password-stdin",
     "service create": "--no-resolve-image x",
     "service scale": "x=1",
+    "stack cp": "x x:/a b",
     "stack deploy": "--resolve-image never x",
     "stack plan": "--resolve-image never x",
+    "stack port-forward": "x x 0:80",
     "swarm join": "--token t 127.0.0.1:1",
     "swarm update": "--autolock",
     "volume update": "--availability pause x",
