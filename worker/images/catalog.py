@@ -110,7 +110,9 @@ class Catalog:
             raise NotFound(f"No such image: {record.id}", reason=Reason.IMAGE_MISSING)
         return details(step.config.encode(), record.id)
 
-    async def add(self, record: Record, named: Sequence[Reference]) -> None:
+    async def add(
+        self, record: Record, named: Sequence[Reference], built: str | None = None
+    ) -> None:
         """Add or update an image whose files are in the store, and give it the names `named`."""
         self._on_use(record.id)
         with lost_files():
@@ -123,7 +125,7 @@ class Catalog:
             self._unread.discard(record.id)
             if tags.gives_new_tag(self._store.index, record, named):
                 record = msgspec.structs.replace(record, tagged=time.time())
-            index = tags.added(self._store.index, record, named)
+            index = tags.added(self._store.index, record, named, built)
             if index != self._store.index:
                 await run_in_thread_shielded(self._store.save, index)
 

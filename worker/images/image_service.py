@@ -384,7 +384,9 @@ class Images:
             records = [self.record(self.get(ref).id) for ref in refs]
             with lost_files():
                 if len(refs) == 1 and refs[0] != records[0].id:
-                    known = await read_in_thread(several_platforms.members, self._store, *records)
+                    known = await read_in_thread(
+                        several_platforms.members, self._store, records[0], self._key(refs[0])
+                    )
                     records = [record for record, _ in known[1]] if known else records
                 if len(records) == 1:
                     data = await run_in_thread_shielded(archives.manifest_of, self._store, *records)
@@ -417,10 +419,10 @@ class Images:
     async def tag(self, ref: str, repo: str, tag: str = "") -> None:
         """Give an image an additional name. Raises NotFound, Invalid, Unavailable."""
         name = with_tag(repo, tag)
-        await self.keep(ref, [name])
+        await self.keep(ref, [name], self._store.index.built.get(self._key(ref)))
 
-    async def keep(self, ref: str, named: Sequence[Reference]) -> None:
-        """Give an image additional names.
+    async def keep(self, ref: str, named: Sequence[Reference], built: str | None = "") -> None:
+        """Give an image additional names; by default, as a build for one platform (`Index.built`).
 
         If `ref` is only the result of a build step, this result becomes an image. Raises NotFound,
         Invalid, Unavailable.
@@ -434,7 +436,7 @@ class Images:
                 await run_in_thread_shielded(
                     self._store.put_blob, self._catalog.details(record).raw
                 )
-            await self._catalog.add(record, named)
+            await self._catalog.add(record, named, built)
         if new:
             self._catalog.publish("create", record.id, {"name": record.id})
         for name in named:
@@ -449,15 +451,21 @@ class Images:
         """
         async with self.incoming.keeping_files():
             packed = [await self._pusher.packed(self.record(id), _nothing) for id in images]
-            found, _ = await run_in_thread_shielded(several_platforms.join, self._store, packed)
+            found, index = await run_in_thread_shielded(several_platforms.join, self._store, packed)
             for number, (record, digest) in enumerate(found):
                 digests = [name.with_digest(digest) for name in named]
                 # With a digest, the tagged image would seem to be in the registry, and tasks would
                 # run whatever the tag means there.
-                await self._catalog.add(record, digests if number else named)
+                await self._catalog.add(record, digests if number else named, index)
         for name in named:
             self._catalog.publish("tag", found[0][0].id, {"name": name.familiar})
         return found[0][0].id
+
+    def _key(self, ref: str) -> str:
+        """Return the key of the name `ref`, or "" for the id of an image or of a build step."""
+        with contextlib.suppress(NotFound):
+            return tags.find(self._store.index, ref).key
+        return ""
 
     async def tagged_platforms(self) -> set[str]:
         """Return the ids of all images that a push of a multi-platform tag would send.
@@ -465,9 +473,9 @@ class Images:
         Only one of them has the tag. Tags that were only pulled do not count.
         """
         index, ids = self._store.index, set[str]()
-        for record in (index.images[id] for id in set(index.tags.values())):
-            if record.manifests and not record.pulled:
-                found = await read_in_thread(several_platforms.members, self._store, record)
+        for key, id in index.tags.items():
+            if (record := index.images[id]).manifests and not record.pulled:
+                found = await read_in_thread(several_platforms.members, self._store, record, key)
                 ids.update(member.id for member, _ in (found[1] if found else ()))
         return ids
 

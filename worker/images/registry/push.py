@@ -52,7 +52,7 @@ class Pusher:
         Returns the digest of the index. If the image has no index, or if some images of the index
         are missing here, pushes nothing and returns "".
         """
-        found = await read_in_thread(members, self._store, record)
+        found = await read_in_thread(members, self._store, record, reference.key)
         if found is None:
             return ""
         data, images = found

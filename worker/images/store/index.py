@@ -45,6 +45,9 @@ class Index(msgspec.Struct, frozen=True, kw_only=True):
     images: dict[str, Record] = {}
     tags: dict[str, str] = {}
     digests: dict[str, str] = {}
+    # Tag -> digest of the index that its build wrote, or "" if that was for one platform. Two
+    # builds can give the same image for this node's platform, and different ones for others.
+    built: dict[str, str] = {}
 
     @property
     def blobs(self) -> set[str]:

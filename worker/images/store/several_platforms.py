@@ -40,13 +40,16 @@ def join(store: Store, records: Sequence[Record]) -> tuple[list[tuple[Record, st
     return found, index
 
 
-def members(store: Store, record: Record) -> tuple[bytes, list[tuple[Record, str]]] | None:
-    """Return the index of the image `record`, and all images of this index.
+def members(
+    store: Store, record: Record, key: str
+) -> tuple[bytes, list[tuple[Record, str]]] | None:
+    """Return the index of the image `record` under the name `key`, and all images of this index.
 
     Each image comes with the digest of its manifest. Returns None if `record` has no index of
     several images, or if some of these are missing here. Call this function in a thread: it blocks.
     """
-    for digest in reversed(record.manifests):
+    built = store.index.built.get(key)
+    for digest in (one for one in reversed(record.manifests) if built in (None, one)):
         with contextlib.suppress(FileNotFoundError, msgspec.DecodeError, RecursionError):
             data = store.read_blob(digest)
             entries = msgspec.json.decode(data, type=Index).manifests

@@ -113,14 +113,17 @@ def gives_new_tag(index: Index, record: Record, names: Sequence[Reference]) -> b
     return any(not name.digest and index.tags.get(name.key) != record.id for name in names)
 
 
-def added(index: Index, record: Record, names: Sequence[Reference]) -> Index:
+def added(
+    index: Index, record: Record, names: Sequence[Reference], built: str | None = None
+) -> Index:
     """Return `index` with an image and `names` for it added.
 
-    If another image has one of these tags, the tag moves to the added image.
+    If another image has one of these tags, the tag moves to the added image. `built` is what
+    `Index.built` gets for these tags.
     """
     old = index.images.get(record.id)
     if old is not None:
-        # A repeated digest moves to the end, because a push sends the last index.
+        # A repeated digest moves to the end, because a tag of no build pushes the last index.
         together = tuple(dict.fromkeys(reversed((*old.manifests, *record.manifests))))[::-1]
         tagged = max(old.tagged, record.tagged)
         pulled = old.pulled and record.pulled
@@ -135,10 +138,12 @@ def added(index: Index, record: Record, names: Sequence[Reference]) -> Index:
         )
     tags = {name.key: record.id for name in names if not name.digest}
     digests = {name.key: record.id for name in names if name.digest}
+    others = {key: value for key, value in index.built.items() if key not in tags}
     return Index(
         images={**index.images, record.id: record},
         tags={**index.tags, **tags},
         digests={**index.digests, **digests},
+        built=others if built is None else others | dict.fromkeys(tags, built),
     )
 
 
@@ -205,6 +210,7 @@ def _without(index: Index, image: str, keys: Sequence[str], *, delete: bool) -> 
         images={key: value for key, value in index.images.items() if key != image or not delete},
         tags={key: value for key, value in index.tags.items() if key not in gone},
         digests={key: value for key, value in index.digests.items() if key not in gone},
+        built={key: value for key, value in index.built.items() if key not in gone},
     )
     return Removal(after, [parse(key).familiar for key in keys], delete)
 

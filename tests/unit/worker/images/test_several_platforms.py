@@ -100,3 +100,21 @@ async def test_a_task_gets_another_platform_if_the_image_has_no_better_one(
     await images.pull("base:1", platform=OTHER)
     await TaskImages(images).ensure(f"base@{only}", None, AsyncMock(return_value=None))
     assert images.get(f"base@{only}").id == other.id
+
+
+async def test_each_name_pushes_the_images_of_its_own_build(
+    images: Images, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    own, first, second = [await imported(images, f"linux/{name}") for name in (OWN, OTHER, "mips")]
+    await images.join([own, first], [parse("team/web:1")])
+    await images.join([own, second], [parse("team/web:2")])
+    await images.keep(own, [parse("team/web:alone")])
+    await images.tag("team/web:1", "team/web:copy")
+    await images.remove("team/web:1", False, lambda _: ())
+    assert await images.tagged_platforms() == {own, first, second}
+    monkeypatch.setattr(images._registries, "upload", AsyncMock(return_value=AsyncMock()))
+    for tag, expected in {"copy": {own, first}, "2": {own, second}, "alone": {own}}.items():
+        push = AsyncMock(return_value=(images.record(own), digest(b"")))
+        monkeypatch.setattr(images._pusher, "push", push)
+        await images.push("team/web", tag)
+        assert {call.args[2].id for call in push.call_args_list} == expected
