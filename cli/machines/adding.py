@@ -26,7 +26,7 @@ from cli.machines.refusals import (
 from cli.machines.restoring import Restoring
 from cli.machines.survey import Survey, examine
 from cli.output.views.backup_lists import try_overview
-from common.releases import release_of
+from common.releases import is_older, release_of
 from common.version import VERSION
 
 S = TypeVar("S")
@@ -35,6 +35,7 @@ T = TypeVar("T")
 _AT_ONCE = 8
 _MANAGERS = 3
 _DATA_PORT = 4789
+_DRILLS = "0.5.0"  # earlier releases ignore the parameter
 
 
 class Wishes(NamedTuple):
@@ -105,6 +106,12 @@ class Adding:
         releases = [release_of(node["Description"]["Engine"]["EngineVersion"]) for node in leaders]
         releases += (one.release for one in self._packages.values())
         release = releases[0] if releases else VERSION
+        restoring = self._wishes.restoring
+        if restoring is not None and restoring.is_drill and is_older(release, _DRILLS):
+            raise CliError(
+                f"--drill needs release {_DRILLS} or later: with {release}, the copy would make "
+                "backups and send alerts. Give a newer --package; it reads older backups, too"
+            )
         reasons = cluster_refusals(surveys, own, is_new=self._wishes.new_cluster)
         reasons = reasons or refusals(surveys, self._nodes, release) or name_refusals(surveys, own)
         if not reasons and any(one.lacks for one in surveys):

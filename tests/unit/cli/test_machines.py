@@ -265,3 +265,12 @@ def test_a_rule_of_ufw_counts_only_if_it_admits_the_nodes(rule: str, questions: 
     adding._machines = [Machine(login, machine(a), a, a, True) for a in ("10.0.0.1", "10.0.0.2")]
     adding._check(adding._machines)
     assert ["ufw allow from 10.0.0." in text for text in asked] == [True] * questions
+
+
+def test_a_drill_refuses_a_release_that_would_ignore_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("cli.machines.adding.examine", lambda _: machine("192.0.2.1"))
+    monkeypatch.setattr(package_file, "read", lambda _: {"amd64": SimpleNamespace(release="0.4.0")})
+    login = SimpleNamespace(name="a", daemon=None)
+    wishes = Wishes(True, False, (), (), SimpleNamespace(is_drill=True))
+    with pytest.raises(CliError, match="--drill needs"):
+        Adding(logins=[login], wishes=wishes, client=None, say=print, confirm=bool).plan()
