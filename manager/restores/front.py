@@ -14,6 +14,7 @@ from common.ids import Ids
 from common.model import extension_labels as labels
 from common.model.node import Node, NodeState
 from common.model.service import Service, VolumeSwap
+from common.model.task import ContainerSpec, Task, TaskState
 from common.protocol.exec import BackupDownload
 from common.volumes import databases
 from manager.backups.repository import RemoteRepository, plan_of
@@ -28,9 +29,11 @@ from manager.restores.placement import check_nothing_stays, left_behind, mounted
 from manager.restores.request import Part, RestoreRequest
 from manager.restores.selection import Selection, locate_path, select
 from manager.specs.node_release import PATH_RESTORES, check_managers, check_release
+from manager.specs.unnamed_volumes import lost_database
 from manager.store.store import Store, View
 from manager.volume_rules import records
 from manager.volume_rules.nodes import is_ready, name_of
+from manager.volume_rules.users import is_active
 
 
 class Restores:
@@ -181,6 +184,7 @@ class Restores:
         if len(volumes) == 1 and move_plan.load_of(view, volumes[0], old).is_of_one_slot:
             restore = replace(restore, is_of_one_slot=True)
         held = tuple(services.values())
+        _check_no_data_is_lost(view, held)
         prepared = Prepared(
             change=restore,
             services=held,
@@ -205,6 +209,22 @@ def _uses_job(view: View, request: RestoreRequest, selection: Selection, service
         return request.prefers_job and not (is_enabled or selection.stack or selection.volume)
     is_covered = is_enabled and selection.volumes(view, [service])
     return not (request.source or request.path) and (request.prefers_job or not is_covered)
+
+
+def _check_no_data_is_lost(view: View, services: Sequence[Service]) -> None:
+    """Raise Conflict if stopping `services` would delete a database that no backup has."""
+    for service in filter(is_active, services):
+        name = service.spec.name
+        for task in view.find(Task, service_id=service.id):
+            if task.status.state is not TaskState.RUNNING or not is_ready(view, task.node_id):
+                continue
+            container = task.spec.container_spec or ContainerSpec()
+            if path := lost_database(container, task.status.image_volumes):
+                raise Conflict(
+                    f"the restore would stop {name}, and so delete its files in {path}, which no "
+                    "named volume or backup has. Copy them out, and mount a named volume at that "
+                    f"path; or to give them up, first run: shoal service scale {name}=0"
+                )
 
 
 def _password_notes(request: RestoreRequest, services: Sequence[Service]) -> Iterator[str]:

@@ -106,6 +106,18 @@ def lost_paths(container: ContainerSpec, declared: Sequence[str] | None) -> dict
     return found
 
 
+def lost_database(container: ContainerSpec, declared: Sequence[str]) -> str:
+    """Return the path of a known database's data if that ends with its task, or ""."""
+    if (database := databases.served_by(container)) is None:
+        return ""
+    lost = lost_paths(container, declared)
+    for directory in map(PurePosixPath, databases.data_directories(container, database)):
+        above = filter(directory.is_relative_to, (*lost, *_mounts(container)))
+        if path := max(above, key=len, default=""):
+            return path if path in lost else ""
+    return ""
+
+
 def _unmounted_data(container: ContainerSpec, volumes: Collection[str]) -> str:
     """Return the data directory of a known database, if none of the paths `volumes` holds it."""
     if (database := databases.served_by(container)) is None:

@@ -4,11 +4,14 @@ import asyncio
 import contextlib
 
 import pytest
+from msgspec.structs import replace
 
 from common.errors import Conflict, Invalid
 from common.model.extension_labels import STACK
+from common.model.mounts import Mount
 from common.model.node import NodeState
 from common.model.service import ReplicatedJob, Service, ServiceMode, ServiceSpec
+from common.model.task import ContainerSpec, ContainerStatus, Task
 from common.protocol import backups as actions
 from common.protocol.local_volumes import REPLACE_PATH, SWAP
 from manager.diagnosis.volume_change_problems import volume_change_problems
@@ -19,6 +22,7 @@ from tests.unit.manager.local_volumes.disks import disks
 from tests.unit.manager.orchestrator.conftest import full_world
 
 __all__ = ["disks", "full_world", "nodes"]
+PGDATA = "/var/lib/postgresql/data"
 ALL = {"shop_db", "shop_files", "shop_logs"}
 
 
@@ -140,3 +144,19 @@ async def test_a_stack_with_its_own_backup_job_is_restored_by_that(disks, nodes)
         await disks.create(f"{name}_user", name, labels=labels)
     assert await nodes.restore("shop") == ""
     assert replaced(disks) == ALL
+
+
+@pytest.mark.parametrize("target", ["/var/lib/postgresql", "/dumps", PGDATA])
+async def test_no_restore_stops_a_database_whose_rows_end_with_its_task(disks, nodes, shop, target):
+    container = ContainerSpec(image="postgres:17", mounts=(Mount(source="shop_a", target=target),))
+    db = await disks.world.create("shop_old", container_spec=container, labels={STACK: "shop"})
+    await disks.rest()
+    [task] = disks.world.store.view().find(Task, service_id=db.id)
+    status = replace(task.status, container_status=ContainerStatus(), image_volumes=(PGDATA,))
+    await disks.world.store.update(lambda tx: tx.put(replace(task, status=status)))
+    assert await nodes.run() == ""
+    if target != PGDATA:
+        with pytest.raises(Conflict, match=f"{PGDATA}.*shoal service scale shop_old=0"):
+            await nodes.restore("shop")
+        await disks.update(db, replicas=0)
+    assert await nodes.restore("shop") == ""
