@@ -9,9 +9,10 @@ from common.model.alert import Alert
 from common.model.base import Object
 from common.model.certificates import AcmeAccount
 from common.model.cluster import Cluster
+from common.model.mounts import Mount
 from common.model.node import Availability
 from common.model.service import JobStatus, Service
-from common.model.task import Task
+from common.model.task import Task, TaskSpec
 from common.model.volume import ClusterVolume
 from manager.specs import extensions
 from manager.store.new_fields import NEWEST
@@ -31,12 +32,33 @@ def for_drill(view: View, object: Object) -> Object | None:
         case Cluster():  # an earlier manager would not know that this is a drill
             return replace(object, release=NEWEST)
         # The new nodes would repeat the last run of a job, or complete it.
-        case Service() if object.job_status is not None and _is_scheduled(object):
-            status = JobStatus(job_iteration=object.job_status.job_iteration)
-            return replace(object, job_status=status)
         case Task() if _is_scheduled(view.get(Service, object.service_id)):
             return None
+        case Task():
+            return replace(object, spec=_protect_file_servers(object.spec))
+        case Service():
+            if (status := object.job_status) is not None and _is_scheduled(object):
+                status = JobStatus(job_iteration=status.job_iteration)
+            template = _protect_file_servers(object.spec.task_template)
+            return replace(
+                object, job_status=status, spec=replace(object.spec, task_template=template)
+            )
     return object
+
+
+def _protect_file_servers(spec: TaskSpec) -> TaskSpec:
+    """Make the volumes read-only whose files the original uses at the same time."""
+    if (container := spec.container_spec) is None:
+        return spec
+    mounts = (replace(one, read_only=True) if _is_remote(one) else one for one in container.mounts)
+    return replace(spec, container_spec=replace(container, mounts=tuple(mounts)))
+
+
+def _is_remote(mount: Mount) -> bool:
+    if (driver := mount.volume_options.driver_config if mount.volume_options else None) is None:
+        return False
+    device = driver.options.get("device", "")  # [HOST]:PATH or //HOST/SHARE
+    return driver.name not in ("", "local") or ":" in device or device.startswith("//")
 
 
 def _is_scheduled(service: Service | None) -> bool:

@@ -13,9 +13,10 @@ from common.model.backups import BackupPlan, Kit, Recovery, Repository, Snapshot
 from common.model.base import Object, Version
 from common.model.certificates import AcmeAccount
 from common.model.cluster import Cluster
+from common.model.mounts import DriverConfig, Mount, VolumeOptions
 from common.model.node import ManagerStatus, Node, NodeSpec, Role
 from common.model.service import JobStatus, ReplicatedJob, Service, ServiceMode
-from common.model.task import Task, TaskState
+from common.model.task import ContainerSpec, Task, TaskState
 from manager.api.nodes import Nodes
 from manager.backup.restored_state import next_index, restored
 from manager.backups.recovery_hold import HeldDuringRecovery
@@ -142,7 +143,10 @@ async def test_a_restored_cluster_backs_up_under_another_id_and_waits_only_with_
 async def test_a_drill_does_nothing_in_the_name_of_the_original(is_drill: bool) -> None:
     kit = Kit(repository=Repository(address="/backups", password="old"), state_key="key")
     plan, at = BackupPlan(id="old", kit=kit, schedule="0 3 * * *", keep="7d"), NEW.created_at
-    job = build.service("bills", labels={"shoal.schedule": "@daily"})
+    drivers = (DriverConfig(options={"device": one}) for one in ("nas:/bills", "/srv", "tmpfs"))
+    mounts = (Mount(target="/a", volume_options=VolumeOptions(driver_config=d)) for d in drivers)
+    container = ContainerSpec(image="bills", mounts=tuple(mounts))
+    job = build.service("bills", labels={"shoal.schedule": "@daily"}, container_spec=container)
     spec = replace(job.spec, mode=ServiceMode(replicated_job=ReplicatedJob()))
     job = replace(job, spec=spec, job_status=JobStatus(last_execution=at))
     run = build.task(job, node="n1", state=TaskState.RUNNING)
@@ -162,4 +166,6 @@ async def test_a_drill_does_nothing_in_the_name_of_the_original(is_drill: bool) 
         schedules.dirty,
     )
     assert set(map(bool, acts)) == {not is_drill}
+    mounts = after.find(Service)[0].spec.task_template.container_spec.mounts
+    assert [one.read_only for one in mounts] == [is_drill, False, False]
     assert after.find(BackupPlan)[0].ancestors["old"] == at
