@@ -71,6 +71,17 @@ def check_not_outdated(view: View, found: Mapping[str, Snapshot]) -> None:
             )
 
 
+def check_no_loss(view: View, found: Mapping[str, Snapshot]) -> None:
+    """Raise Conflict if the newest backups, `found`, were made after a loss of data."""
+    for name, one in found.items():
+        if (status := view.get(BackupStatus, name)) and status.loss:
+            raise Conflict(
+                f"volume {name} may have lost its data before its newest backup; for its earlier "
+                f"files, add --version {version_of(status.loss.last_good)}; for the newest ones, "
+                f"--version {version_of(one.made_at)}"
+            )
+
+
 def check_same_volume(snapshots: Sequence[Snapshot], found: Mapping[str, Snapshot]) -> None:
     """Raise Conflict if the newest backups, `found`, may be of a database that was just set up.
 

@@ -6,7 +6,7 @@ from functools import partial
 
 from common.model.backups import CLUSTER, REPOSITORY, BackupPlan, BackupStatus, version_of
 from common.model.base import ZERO_TIME
-from common.model.remedy import command
+from common.model.remedy import OR, command
 from common.model.service import Service
 from manager.backups import coverage, schedule
 from manager.backups.repository import plan_of
@@ -87,6 +87,11 @@ def _problems(
             remedy="see what it waits for: " + run,
         )
     if status.warning:
+        remedy = "if that is intended or corrected, run: " + run
+        if status.loss:
+            version = version_of(status.loss.last_good)
+            restore = command("backup", "restore", "--version", version, status.id)
+            remedy = "to get the data back, run: " + restore + OR + remedy
         yield problem(
             severity="warning",
             text="the volume may have lost its data"
@@ -94,7 +99,7 @@ def _problems(
             else "the last backup needs attention",
             since=made_at,
             reasons=(status.warning,),
-            remedy="if that is intended or corrected, run: " + run,
+            remedy=remedy,
         )
     if status.check_error:
         yield problem(

@@ -99,6 +99,7 @@ class RepositorySource:
         if request.version.strip().lower() == versions.LATEST:
             versions.check_not_outdated(view, found)
             versions.check_same_volume(snapshots, found)
+            versions.check_no_loss(view, found)
         return {volume: found[source] for volume, source in sources.items()}
 
     async def _room(self, node: Node, chosen: Mapping[str, Snapshot], path: str) -> int:
