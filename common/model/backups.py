@@ -125,6 +125,8 @@ class BackupStatus(Object, frozen=True, kw_only=True):
     loss: DataLoss | None = None
     waits_for_schedule: bool = False  # an earlier attempt would only fail again, and do harm
     is_damaged: bool = False  # only for REPOSITORY: until a check has read all its data
+    # Only for CLUSTER: id of a service -> paths at which its containers had data in no volume
+    layer_data: dict[str, tuple[str, ...]] = {}
 
 
 def version_of(made_at: dt.datetime) -> str:

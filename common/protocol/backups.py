@@ -25,6 +25,9 @@ CHECK_REPOSITORY = "check-repository"
 FORGET = "forget"  # remove `snapshot_ids`, and the unfinished snapshots of `plan_id`
 PRUNE = "prune"  # free the space of removed snapshots
 UNLOCK = "unlock"  # remove the locks that this node's own dead runs have left
+FIND_DATA = "find-data"  # search the writable layers of the containers of `task_ids`
+
+LAYER_PATHS_MAX, LAYER_PATH_LENGTH_MAX = 3, 200  # for one task or service
 
 # Failures on which the leader acts
 LOCKED, DAMAGED, PAUSE_TOO_SHORT = "locked", "damaged", "pause-too-short"
@@ -68,5 +71,6 @@ class BackupResult(msgspec.Struct, frozen=True, kw_only=True):
     repository_id: str = ""  # OPEN and CREATE: the id in restic's config
     notes: tuple[str, ...] = ()  # for the user: what a check has shown, or a warning of OPEN
     ages: dict[str, VolumeAge] = {}  # SAVE: by volume
+    layer_data: dict[str, tuple[str, ...]] = {}  # FIND_DATA: paths, by task
     failure: str = ""  # LOCKED, DAMAGED or PAUSE_TOO_SHORT; other failures are the reply's error
     error: str = ""  # the text for `failure`

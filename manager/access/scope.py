@@ -57,7 +57,8 @@ class ScopedView(View):
             return replace(object, kit=Kit(repository=repository, state_key=""))
         if isinstance(object, BackupStatus):
             is_shown = object.id in (CLUSTER, REPOSITORY) or self.get(VolumeRecord, object.id)
-            return object if is_shown else None
+            own = {id: paths for id, paths in object.layer_data.items() if self.get(Service, id)}
+            return replace(object, layer_data=own) if is_shown else None
         if isinstance(object, Incident):
             return object if object.stack is None or caller.has_stack(object.stack) else None
         if not isinstance(object, _OF_STACKS):

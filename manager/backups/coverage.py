@@ -21,7 +21,7 @@ from common.model.service import Service
 from common.model.task import ContainerSpec, Task
 from common.model.volume import CopyState, VolumeCopy, VolumeRecord, origin_of
 from common.volumes import databases
-from manager.backups import schedule
+from manager.backups import layer_data, schedule
 from manager.backups.repository import plan_of
 from manager.specs import backup_labels, cluster_volumes, extensions, local_volumes, unnamed_volumes
 from manager.specs.local_volumes import Scope
@@ -229,6 +229,9 @@ def _unnamed(view: View, service: Service) -> Iterator[tuple[str, str, bool]]:
     for path, reason in unnamed_volumes.lost_paths(container, declared).items():
         remedy = "copy the files out, and mount a named volume at this path"
         yield f"{service.spec.name}:{path}", f"{reason}; {remedy}", is_scratch
+    for path in layer_data.paths_of(view, service):
+        reason = "it is in no volume, and ends with its task; copy it out, and use a named volume"
+        yield f"{service.spec.name}:{path}", reason, is_scratch
 
 
 def _gaps(view: View, service: Service) -> Iterator[tuple[str, str, bool]]:

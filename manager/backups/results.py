@@ -67,6 +67,11 @@ def note_damage(tx: Tx, plan: BackupPlan, now: dt.datetime) -> None:
         _put(tx, plan, replace(status, is_damaged=True, check_failed_at=now, check_error=_DAMAGED))
 
 
+def note_layer_data(tx: Tx, plan: BackupPlan, found: dict[str, tuple[str, ...]]) -> None:
+    if (status := _status(tx, CLUSTER)).layer_data != found:
+        _put(tx, plan, replace(status, layer_data=found))
+
+
 def is_damaged(view: View) -> bool:
     return _status(view, REPOSITORY).is_damaged
 

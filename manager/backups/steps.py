@@ -29,7 +29,7 @@ from common.model.task import Task, TaskState
 from common.protocol import backups as actions
 from common.protocol.backups import BackupResult, TaskVolume
 from common.protocol.local_volumes import VolumeReply
-from manager.backups import coverage, losses, results, retention, schedule, versions
+from manager.backups import coverage, layer_data, losses, results, retention, schedule, versions
 from manager.backups.coverage import Target
 from manager.backups.repository import VERIFIED_BACKUPS, RemoteRepository, TaskFailed
 from manager.local_volumes.prepared import Progress
@@ -165,6 +165,8 @@ class Steps:
                 self._tell("backing up the cluster's state and images")
                 result = await self._write(self._own_id, actions.SAVE_CLUSTER, made_at=at)
                 await self._note(result, {})
+            found = await layer_data.ask_nodes(self._store.view(), self._repository)
+            await self._store.update(lambda tx: results.note_layer_data(tx, self._plan, found))
             return []
 
         return await self._attempt(work(), [CLUSTER], lambda _: "", self._failed)

@@ -7,7 +7,7 @@ from common.asyncio_tasks import run_in_own_thread
 from common.errors import NotSupported
 from common.protocol import backups
 from common.protocol.backups import BackupResult, BackupTask
-from worker.backups import failures
+from worker.backups import failures, layer_data
 from worker.backups.cluster_state import Files, check_cluster, save_cluster
 from worker.backups.pause import PauseTooShort
 from worker.backups.restic import Restic
@@ -68,6 +68,9 @@ class BackupTasks:
                 await restic.prune()
             case backups.UNLOCK:
                 await self._host.unlock(task.repository)
+            case backups.FIND_DATA:
+                paths = await layer_data.of_tasks(self._host.engine, set(task.task_ids))
+                return BackupResult(layer_data={id: tuple(own) for id, own in paths.items()})
             case _:
                 raise NotSupported(f"this node cannot {task.action} backups; update it")
         return BackupResult()

@@ -48,6 +48,23 @@ def missing_data(record: ContainerRecord, sizes: Mapping[str, int]) -> str:
     return ""
 
 
+def missing_layer_data(
+    record: ContainerRecord, sizes: Mapping[str, int], found: Mapping[str, bool]
+) -> str:
+    """Like `missing_data`, for what `layer_data` has `found`.
+
+    A directory's name is weak evidence, so it counts only if the volumes are empty.
+    """
+    for path, is_database in found.items():
+        if is_database:
+            return (
+                f"its database {path} is in no backup. Copy it out, and use a named volume"
+            )
+        if not has_data(record, sizes):
+            return _in_no_backup(path)
+    return ""
+
+
 def _mount_with(record: ContainerRecord, directory: str) -> MountPoint | None:
     above = (p for p in record.mounts if PurePosixPath(directory).is_relative_to(p.destination))
     return max(above, key=lambda point: len(point.destination), default=None)

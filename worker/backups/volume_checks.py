@@ -8,11 +8,12 @@ from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.errors import Conflict, NotFound, ShoalError
 from common.protocol.backups import BackupTask
 from common.waiting import at_most
+from worker.backups import layer_data
 from worker.backups.extraction import check_room
 from worker.backups.restic import Restic
 from worker.backups.restic_container import ResticHost, remove_container
 from worker.backups.trial_container import SERVICE_NAME, copy_permissions, trial_of
-from worker.backups.trial_data import has_data, missing_data
+from worker.backups.trial_data import has_data, missing_data, missing_layer_data
 from worker.backups.volume_restores import restored
 from worker.engine.engine import Engine
 from worker.engine.filesystem.tmpfs_files import MemoryFiles
@@ -29,9 +30,12 @@ async def check_volumes(restic: Restic, task: BackupTask) -> tuple[str, ...]:
     """Return what the check has shown. Raises ShoalError if a backup or a service fails."""
     host, snapshots = restic.host, {v.name: v.snapshot for v in task.volumes if v.snapshot}
     sizes = {name: one.size for name, one in snapshots.items()}
-    for container in host.engine.list(all=True):
-        is_meant = container.task in (*task.task_ids, *task.unstarted_task_ids)
-        if is_meant and (lack := await read_in_thread(missing_data, container.record, sizes)):
+    meant = {*task.task_ids, *task.unstarted_task_ids}
+    in_layers = await layer_data.of_tasks(host.engine, meant)
+    for container in (one for one in host.engine.list(all=True) if one.task in meant):
+        lack = await read_in_thread(missing_data, container.record, sizes)
+        in_layer = in_layers.get(container.task, {})
+        if lack := lack or missing_layer_data(container.record, sizes, in_layer):
             raise Conflict(
                 f"{_service_of(container.record)} would not come back: {lack}. If that is "
                 "intended, give the service the label shoal.backup.check=files"

@@ -17,6 +17,8 @@ from worker.volumes.directories import DATA
 
 _RESTORED, _PLACING = "restored", "placing"
 
+SQLITE_HEADER = b"SQLite format 3\0"
+
 
 def with_journals(path: str) -> list[str]:
     """Return `path` and SQLite's files beside it. Those of another time corrupt a database."""
@@ -27,7 +29,7 @@ def is_sqlite(path: Path) -> bool:
     if path.is_symlink() or not path.is_file():
         return False
     with path.open("rb") as file:
-        return file.read(16) == b"SQLite format 3\0"
+        return file.read(len(SQLITE_HEADER)) == SQLITE_HEADER
 
 
 def check_parents(live: Path, path: str) -> None:

@@ -263,8 +263,10 @@ class Files:
 
     async def size(self, ref: str) -> int:
         """Return the total size of the files that the container wrote, in bytes."""
-        upper = self._disk.directory(self._find(ref).id) / "upper"
-        return await read_in_thread(disk_usage, upper)
+        return await read_in_thread(disk_usage, self.writable_layer(ref))
+
+    def writable_layer(self, ref: str) -> Path:
+        return self._disk.directory(self._find(ref).id) / "upper"
 
     def _lower(self, container: Container) -> tuple[Path, ...]:
         """Return the layers of the container's image, topmost first.

@@ -34,6 +34,7 @@ class Nodes:
         self.disks, self.store, self.clock = disks, disks.world.store, LoopClock()
         self.snapshots, self.contents, self.sizes = [], {}, {}
         self.ages, self.failures = {}, {}  # by volume, and by action
+        self.layer_data = ()  # of each task
         self.tasks, self.commands = [], []
         self.error, self.hangs, self.writing = "", set(), 0
         self._numbers = itertools.count(1)
@@ -58,6 +59,11 @@ class Nodes:
 
     async def ask(self, node_id, request, progress=None):
         task = request.backup
+        if task.action == actions.FIND_DATA:  # does not use the repository
+            if self.layer_data is None:
+                raise Conflict("no answer")
+            found = BackupResult(layer_data=dict.fromkeys(task.task_ids, self.layer_data))
+            return VolumeReply(request_id="", is_done=True, backup=found)
         self.tasks.append(task)
         writes = task.action not in (actions.LIST, actions.MEASURE, actions.RESTORE)
         self.writing += writes

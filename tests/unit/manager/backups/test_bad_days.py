@@ -7,7 +7,16 @@ import pytest
 from msgspec.structs import replace
 
 from common.errors import Conflict
-from common.model.backups import BackupPlan, BackupStatus, NewBackupPlan, Recovery, VolumeAge
+from common.model.access import AccessRole, Caller
+from common.model.backups import (
+    BackupPlan,
+    BackupStatus,
+    NewBackupPlan,
+    Recovery,
+    VolumeAge,
+    version_of,
+)
+from common.model.caller import acting_as
 from common.model.mounts import Mount, VolumeOptions
 from common.model.task import ContainerSpec
 from common.protocol import backups as actions
@@ -69,8 +78,23 @@ async def test_lost_data_sends_an_alert_and_keeps_its_last_version(disks, nodes,
     await asyncio.sleep(3 * DAY)
     assert alerts(nodes) == ("warning data: the volume may have lost its data",)
     assert good in nodes.snapshots
+    [problem] = backup_problems(nodes.store.view(), nodes.clock.now())
+    assert f"restore --version {version_of(good.made_at)} data" in str(problem.remedy)
+    with pytest.raises(Conflict, match=f"add --version {version_of(good.made_at)}"):
+        await nodes.restore("db")
     await nodes.run("data")
     assert alerts(nodes) == ()
+
+
+async def test_data_in_no_volume_is_not_covered_until_its_node_says_otherwise(nodes, db):
+    stranger = Caller(name="ci", via="access", role=AccessRole.DEPLOY, stacks=("shop",))
+    for answer in (("/app/a.db", "/var/lib/mysql/mounted-by-now"), None, ()):
+        nodes.layer_data = answer
+        assert await nodes.run() == ""
+        gaps = [one.name for one in coverage.uncovered(nodes.store.view())]
+        assert gaps == ([] if answer == () else ["db:/app/a.db"])
+        with acting_as(stranger):
+            assert "a.db" not in repr(coverage.overview(nodes.store.view(), nodes.clock.now()))
 
 
 async def test_a_pause_that_is_too_short_is_tried_only_on_schedule(nodes, db):
