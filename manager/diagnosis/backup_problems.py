@@ -91,7 +91,7 @@ def _problems(
         if status.loss:
             version = version_of(status.loss.last_good)
             restore = command("backup", "restore", "--version", version, status.id)
-            remedy = "to get the data back, run: " + restore + OR + remedy
+            remedy = "to get the data back, run: " + restore + "; then: " + run + OR + remedy
         yield problem(
             severity="warning",
             text="the volume may have lost its data"

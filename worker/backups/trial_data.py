@@ -57,9 +57,7 @@ def missing_layer_data(
     """
     for path, is_database in found.items():
         if is_database:
-            return (
-                f"its database {path} is in no backup. Copy it out, and use a named volume"
-            )
+            return f"its database {path} is in no backup. Copy it out, and use a named volume"
         if not has_data(record, sizes):
             return _in_no_backup(path)
     return ""
