@@ -2,9 +2,14 @@
 
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
 from common.errors import Invalid
 from common.model.cluster import Cluster
 from common.model.deployment import SUCCEEDED, Deployment
+from common.model.extension_labels import SOURCES
+from common.model.service import ServiceSpec
+from common.model.stack import StackSpec
 from common.model.stack_inputs import changed_names
 from common.releases import is_older
 from common.verdict import State
@@ -83,4 +88,9 @@ def _has_same_specs(one: Deployment, other: Deployment) -> bool:
     first, second = contents.of(one).stack, contents.of(other).stack
     if first.inputs and second.inputs and changed_names(first.inputs, second.inputs):
         return False
-    return first.services == second.services and set(one.files) == set(other.files)
+    return _services(first) == _services(second) and set(one.files) == set(other.files)
+
+
+def _services(stack: StackSpec) -> list[ServiceSpec]:
+    """Blank the digest of the sources: checkouts that differ can build the same image."""
+    return [replace(spec, labels={**spec.labels, SOURCES: ""}) for spec in stack.services]

@@ -16,7 +16,7 @@ from common.model.access import AccessRole, Caller
 from common.model.caller import acting_as
 from common.model.cluster import TaskDefaults
 from common.model.deployment import Deployment, DeploymentRequest, RollbackRequest
-from common.model.extension_labels import AUTOSCALE, AUTOSCALE_CPU, DEPENDS_ON
+from common.model.extension_labels import AUTOSCALE, AUTOSCALE_CPU, DEPENDS_ON, SOURCES
 from common.model.image import RegistryAuth
 from common.model.mounts import Mount
 from common.model.network import Network, NetworkSpec
@@ -354,6 +354,15 @@ async def test_rollbacks_go_further_back_and_the_history_shows_changes_by_hand(c
     await cluster.api.stacks.remove("s")
     await asyncio.sleep(200)
     assert [cluster.store.view().count(kind) for kind in (Deployment, Secret, Service)] == [0] * 3
+
+
+async def test_a_rollback_skips_the_same_images_from_another_checkout(cluster):
+    for version, checkout in ((1, "ann"), (2, "ann"), (2, "bob")):
+        db, migrate, web = stack(version).services
+        web = replace(web, labels=web.labels | {SOURCES: checkout})
+        await cluster.deploy(replace(stack(version), services=(db, migrate, web)))
+    await cluster.roll_back()
+    assert cluster.serving() == ["web:1"] * 2
 
 
 async def test_without_deployments_a_failed_migration_holds_only_the_new_spec(cluster):
