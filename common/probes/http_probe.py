@@ -29,10 +29,12 @@ class Response(NamedTuple):
     is_maintenance: bool = False  # 503 with Retry-After
     location: str = ""
     length: int = _BODY_MAX
+    sets_cookie: bool = False
+    is_loop: bool = False  # a redirect that a browser would follow endlessly
 
     @property
     def is_good(self) -> bool:
-        return 0 < self.status < 500
+        return 0 < self.status < 500 and not self.is_loop
 
 
 def parse(head: bytes) -> Response:
@@ -51,12 +53,13 @@ def parse(head: bytes) -> Response:
         is_maintenance=status == 503 and bool(header("Retry-After", "[!-~][ -~]{0,40}")),
         location=header("Location", "[!-~]+") if status // 100 == 3 else "",
         length=min(int(header("Content-Length", "[0-9]{1,9}") or _BODY_MAX), _BODY_MAX),
+        sets_cookie="\nset-cookie:" in text.lower(),
     )
 
 
-def describe(path: str, status: int) -> str:
+def describe(path: str, status: int, *, is_loop: bool) -> str:
     got = f"status {status}" if status else f"no HTTP response within {RESPONSE_S:g} s"
-    return f"GET {path} got {got}"
+    return f"GET {path} got {got}" + " in a redirect loop" * is_loop
 
 
 def host_for(route_host: str) -> str:
@@ -79,18 +82,22 @@ async def get(
     path = routes.check_path(prefix, check)
     headers += f"User-Agent: {routes.PROBE_AGENT}\r\nAccept: */*\r\nConnection: close\r\n"
     deadline = asyncio.get_running_loop().time() + RESPONSE_S
+    visited, has_cookie = set[str](), False
     for _ in range(_REDIRECTS_MAX + 1):
+        visited.add(path)
         sent = "/" + path.removeprefix(prefix).removeprefix("/") if strips else path
         request = f"GET {sent} HTTP/1.1\r\nHost: {origin.partition('//')[2]}\r\n{headers}\r\n"
         response = await _exchange(await connect(), request, deadline)
         try:
             target = urljoin(origin + path, response.location).partition("#")[0]
         except ValueError:
-            break
-        if target == origin + path or not target.startswith(f"{origin}{prefix}/"):
-            break
+            return response
+        if not response.location or not target.startswith(f"{origin}{prefix}/"):
+            return response
         path = target.removeprefix(origin)
-    return response
+        has_cookie |= response.sets_cookie
+    # A browser would send the cookie, and may then get another response.
+    return response._replace(is_loop=path in visited and not has_cookie)
 
 
 async def _exchange(connection: Connection, request: str, deadline: float) -> Response:

@@ -51,17 +51,19 @@ class RouteStatus(Model, frozen=True, kw_only=True):
     check: str = ""  # the value of `shoal.route.check`
     status: int = 0
     maintenance: bool = False
+    redirect_loop: bool = False
 
     @property
     def works(self) -> bool:
         """Whether the answer is what its owner wants visitors to get."""
         if self.check == routes.CHECK_OFF:
             return self.answer not in ("", routes.NO_TASK, routes.NO_ROUTE)
-        return 0 < self.status < 500 or self.maintenance
+        return (0 < self.status < 500 and not self.redirect_loop) or self.maintenance
 
     @property
     def result(self) -> str:
-        return http_probe.describe(routes.check_path(self.path, self.check), self.status)
+        page = routes.check_path(self.path, self.check)
+        return http_probe.describe(page, self.status, is_loop=self.redirect_loop)
 
 
 def statuses(view: View, found: Iterable[ServiceRoute]) -> list[RouteStatus]:
@@ -179,6 +181,7 @@ async def _ask(address: str, route: RouteStatus, login: str = "", *, secure: boo
             return await _connect(address, host, secure=secure)
 
     got = await http_probe.get(connect, f"{scheme}://{host}", route.path, route.check, login)
+    route = replace(route, redirect_loop=got.is_loop)
     if got.mark or not got.status:  # the proxy itself works: it has answered the TLS handshake
         return replace(route, answer=got.mark or routes.NO_RESPONSE, status=0, maintenance=False)
     return replace(route, answer=scheme, status=got.status, maintenance=got.is_maintenance)

@@ -53,7 +53,8 @@ async def find_regression(
         if got.is_good or not (has_failed or await _is_served(route, ask)):
             return None
         page = route.host + routes.check_path(route.path, route.check)
-        return BadResponse(http_probe.describe(page, got.status), got.status, got.is_maintenance)
+        text = http_probe.describe(page, got.status, is_loop=got.is_loop)
+        return BadResponse(text, got.status, got.is_maintenance)
 
     found = await asyncio.gather(*(check(*one) for one in _targets(entries, address, labels)))
     return min(filter(None, found), key=lambda one: one.is_maintenance, default=None)

@@ -72,7 +72,7 @@ def show_routes(routes: list[Shown], certificates: Mapping[str, str]) -> None:
             where = "" if check in ("", CHECK_OFF) else f" at {check_path(route['Path'], check)}"
             if route.get("Maintenance"):
                 text = f"WARNING: {scheme}://{route['Name']} is in maintenance"
-            elif status >= 500 and check != CHECK_OFF:
+            elif (status >= 500 or route.get("RedirectLoop")) and check != CHECK_OFF:
                 text = f"WARNING: {scheme}://{route['Name']} fails"
             text += f" (status {status}{where})"
         if route["Answer"] not in _SCHEMES:

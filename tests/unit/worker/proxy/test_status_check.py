@@ -41,6 +41,17 @@ async def test_only_a_worse_task_is_held_back(new, old, check, has_failed, is_he
     assert bool(found) == is_held
 
 
+def answering(responses: list[str]):
+    left = iter(responses)
+
+    async def connect():
+        reader = asyncio.StreamReader()
+        reader.feed_data(next(left).encode())
+        return reader, Mock()
+
+    return connect
+
+
 def moved(location: str) -> str:
     return f"HTTP/1.1 302 Found\r\nLocation: {location}\r\n\r\n"
 
@@ -59,16 +70,26 @@ def moved(location: str) -> str:
 )
 async def test_a_probe_stays_within_its_route(monkeypatch, check, responses, paths, status) -> None:
     monkeypatch.setattr(http_probe, "transports", wire := Mock())
-    left = iter(responses)
-
-    async def connect():
-        reader = asyncio.StreamReader()
-        reader.feed_data(next(left).encode())
-        return reader, Mock()
-
-    got = await http_probe.get(connect, "http://a.test", "/api", check, strips=True)
+    got = await http_probe.get(answering(responses), "http://a.test", "/api", check, strips=True)
     sent = [call.args[1].split()[1].decode() for call in wire.write.call_args_list]
     assert (sent, got.status, wire.abort.call_count) == (paths, status, len(paths))
+
+
+@pytest.mark.parametrize(
+    ("responses", "is_good"),
+    [
+        ([moved("http://a.test/")] * 4, False),
+        ([moved("/login"), moved("/")] * 2, False),
+        ([moved("/"), "HTTP/1.1 200 OK\r\n\r\n"], True),
+        ([moved("/login\r\nSet-Cookie: guest=1; Path=/"), moved("/")] * 2, True),
+        ([moved(f"/{step}") for step in "abcd"], True),
+        ([moved("https://a.test/")], True),
+    ],
+)
+async def test_a_redirect_loop_fails(monkeypatch, responses, is_good) -> None:
+    monkeypatch.setattr(http_probe, "transports", Mock())
+    got = await http_probe.get(answering(responses), "http://a.test", "", "")
+    assert got.is_good == is_good
 
 
 @given(st.sampled_from([b"Location", b"Content-Length", b"Shoal-Proxy"]), st.binary())
