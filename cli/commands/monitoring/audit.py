@@ -7,6 +7,7 @@ import click
 from cli.daemon.client import Client
 from cli.output import format as fmt
 from cli.output.command import output_option, pass_client
+from cli.output.fit_table import without_shared_host
 from cli.output.logs import moment
 from cli.output.times import moment_of
 
@@ -82,5 +83,5 @@ def _row(record: dict[str, Any]) -> tuple[str, ...]:
         f"{record['Kind']} {record['Name']}".rstrip(),
         record["Stack"],
         record["Node"],
-        "; ".join(details + record["Changes"]),
+        without_shared_host("; ".join(details + record["Changes"])),
     )
