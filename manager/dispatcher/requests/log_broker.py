@@ -31,6 +31,7 @@ CREDIT = 8
 STDERR = 2
 LOOKUP_NS = 60 * SECOND  # how long after its first line a client can look up a deleted task
 LOOKUPS_MAX = 1000
+_INCOMPLETE = "incomplete log stream"
 
 
 @dataclass
@@ -38,6 +39,7 @@ class _Part:
     """The log lines that one node has to send. Each of its sessions gets a new request for them."""
 
     node_id: str
+    node_name: str
     tasks: dict[str, Task]
     tail: int
     current_id: str  # the task in whose name warnings are sent, as clients may hide earlier ones
@@ -73,14 +75,14 @@ class _Subscription:
             task_id=part.current_id,
             stream=STDERR,
             time_ns=self.clock_ns(),
-            data=f"warning: incomplete log stream: {text}\n".encode(),
+            data=f"warning: {text}\n".encode(),
         )
         self.push("", (line,))
 
     def end(self, part: _Part, warning: str) -> None:
         self.open.remove(part.request_id)
         if warning:
-            self.warn(part, warning)
+            self.warn(part, f"{_INCOMPLETE}: {warning}")
         self.news.set()
 
     @property
@@ -99,7 +101,14 @@ class _Subscription:
 class LogRelay:
     """Serves all clients that read the logs of services or tasks."""
 
-    def __init__(self, ids: Ids, requests: Requests, clock_ns: Callable[[], int]) -> None:
+    def __init__(
+        self,
+        ids: Ids,
+        requests: Requests,
+        clock_ns: Callable[[], int],
+        node_name: Callable[[str], str] = str,
+    ) -> None:
+        self._node_name = node_name
         self._ids = ids
         self._requests = requests
         self._clock_ns = clock_ns
@@ -186,7 +195,8 @@ class LogRelay:
         for node_id, own in by_node.items():
             ranks = ((not task.status.state.has_ended, task.created_at, task.id) for task in own)
             current_id = max(ranks)[-1] if own else ""
-            part = _Part(node_id, {task.id: task for task in own}, tail, current_id, archive_of)
+            by_id = {task.id: task for task in own}
+            part = _Part(node_id, self._node_name(node_id), by_id, tail, current_id, archive_of)
             self._open(reader, part)
 
     def _open(self, reader: _Subscription, part: _Part) -> None:
@@ -210,10 +220,14 @@ class LogRelay:
         if self._requests.open(part.node_id, request, partial(self._take, reader, part), CREDIT):
             reader.open.append(part.request_id)
             return
-        if part.tasks:
-            reader.warn(part, f"node {part.node_id} is not available")
+        text = f"node {part.node_name} is not available"
         if reader.request.follow:
             reader.waiting.append(part)
+            text += "; its lines follow when it has reconnected"
+        else:
+            text = f"{_INCOMPLETE}: {text}"
+        if part.tasks:
+            reader.warn(part, text)
 
     def _note_named(self, task: Task) -> None:
         self._named.pop(task.id, None)
@@ -238,13 +252,13 @@ class LogRelay:
                 reader.push(part.request_id, archived + lines)
             case LogChunk():
                 self._requests.cancel(LogCancel(request_id=part.request_id))
-                reader.end(part, f"node {part.node_id} sent more lines than allowed")
+                reader.end(part, f"node {part.node_name} sent more lines than allowed")
             case LogEnd():
                 self._requests.close(part.request_id)
-                reader.end(part, reply.error and f"node {part.node_id}: {reply.error}")
+                reader.end(part, reply.error and f"node {part.node_name}: {reply.error}")
             case None if reader.request.follow:
                 reader.end(part, "")
                 part.archive_of = ""  # or its lines would come twice
                 reader.waiting.append(part)
             case None:
-                reader.end(part, f"node {part.node_id} disconnected")
+                reader.end(part, f"node {part.node_name} disconnected")

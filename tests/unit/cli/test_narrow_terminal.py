@@ -87,7 +87,8 @@ def test_the_plan_of_a_drain_keeps_names_reasons_and_commands(shown):
 def test_the_audit_log_loses_nothing(shown):
     record = {"Time": "2026-01-02T03:04:05Z", "Who": "ci-of-notes", "Action": "update", "Count": 12}
     record |= {"Refused": True, "Kind": "service", "Name": "notes_migrate", "Stack": "notes"}
-    record |= {"Node": "m1", "Error": "the role deploy may not use a bind mount", "Changes": []}
+    record |= {"Node": "m1", "Error": "the role deploy may not use a bind mount"}
+    record |= {"Changes": ["Image: web:1 → shoal.invalid/notes_web"]}
 
     def show():
         audit.main([], obj=Daemon([record]), standalone_mode=False)
@@ -95,6 +96,7 @@ def test_the_audit_log_loses_nothing(shown):
     text = " ".join(shown(show))
     for part in ("update refused (12 times)", "notes_migrate", "stack: notes", "m1", "bind mount"):
         assert part in text
+    assert ("notes_web" in text, "shoal.invalid" in text) == (True, False)
 
 
 def test_a_history_keeps_its_times_and_the_start_of_digests(shown):

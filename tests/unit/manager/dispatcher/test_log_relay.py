@@ -30,7 +30,7 @@ class World:
         self.nodes = set(nodes)
         self.sent: list[tuple[str, LogRequest | LogCredit | LogCancel]] = []
         self.table = Requests(self._send)
-        self.relay = LogRelay(Ids(random.Random(1)), self.table, lambda: 7)
+        self.relay = LogRelay(Ids(random.Random(1)), self.table, lambda: 7, str.upper)
         self.lines: list[str] = []
         self._reading: asyncio.Task[None] | None = None
 
@@ -113,7 +113,15 @@ async def test_service_logs_name_a_node_that_is_not_connected() -> None:
     await world.read(tasks("a", "b"))
     await world.end("a")
     assert world.done
-    assert world.lines == ["warning: incomplete log stream: node b is not available\n"]
+    assert world.lines == ["warning: incomplete log stream: node B is not available\n"]
+
+
+async def test_followed_logs_are_only_late_while_a_node_reconnects() -> None:
+    world = World()
+    await world.read(tasks("a"), follow=True)
+    await world.cancel()
+    [line] = world.lines
+    assert line == "warning: node A is not available; its lines follow when it has reconnected\n"
 
 
 async def test_logs_without_follow_end_with_a_warning_if_a_node_is_lost() -> None:
@@ -124,7 +132,7 @@ async def test_logs_without_follow_end_with_a_warning_if_a_node_is_lost() -> Non
     await asyncio.sleep(0.01)
     assert world.done
     assert world.lines[0] == "1\n"
-    assert "node a disconnected" in world.lines[1]
+    assert "node A disconnected" in world.lines[1]
 
 
 async def test_followed_logs_continue_when_a_lost_node_returns() -> None:
