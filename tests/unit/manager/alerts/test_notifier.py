@@ -187,7 +187,7 @@ async def test_a_diagnosis_that_fails_is_told_and_ends_no_error(heard, monkeypat
 async def test_very_many_errors_do_not_hide_the_next_one(heard, monkeypatch):
     problems = [error(f"s{number}") for number in range(news.TOLD_MAX + 50)]
 
-    async def find(*_):
+    async def find(*_, **__):
         return problems
 
     monkeypatch.setattr(notifier, "every_problem", find)

@@ -32,6 +32,11 @@ PIECES = (
 )
 
 
+@pytest.fixture
+def _codes_agree_with_texts():
+    """Turn off this check of `conftest.py`: with such names in it, a sentence is ambiguous."""
+
+
 def hostile(rng):
     return MARK + "".join(rng.choices(PIECES, k=rng.randint(1, 5))) + MARK
 

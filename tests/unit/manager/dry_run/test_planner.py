@@ -253,9 +253,10 @@ async def test_the_plan_of_a_drain_moves_a_task_after_the_one_it_needs(full_worl
     assert [(s.service, s.action) for s in plan.steps] == [("db", "move"), ("web", "move")]
 
 
-@pytest.mark.parametrize("update", [None, UpdateConfig(failure_action="rollback")])
-async def test_a_drain_names_the_gap_that_a_default_order_causes(full_world: World, update) -> None:
+@pytest.mark.parametrize("order", ["", "stop-first"])
+async def test_a_drain_names_the_gap_that_the_order_causes(full_world: World, order) -> None:
+    update = UpdateConfig(failure_action="rollback", order=order)
     web = await full_world.create(labels={"shoal.route": "a.test:80"}, update=update)
     await full_world.all_running(web, 1)
     plan = await plan_drain(full_world, placed(full_world)["web", 1])
-    assert any("order is stop-first" in text for text in plan.warnings) is (update is not None)
+    assert any("order is stop-first" in text for text in plan.warnings) is bool(order)
