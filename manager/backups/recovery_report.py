@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from common.clock import Clock
 from common.errors import Conflict, Unverified
 from common.model.access import Access
-from common.model.backups import Recovery, version_of
+from common.model.backups import BackupStatus, Recovery, version_of
 from common.model.cluster import Cluster
 from common.model.deployment import RUNNING, Deployment
 from common.model.node import Node, Role
@@ -84,6 +84,12 @@ def closing_lines(view: View, recovery: Recovery) -> Iterator[str]:
         )
     else:
         yield "What was changed later is missing. Backups continue, in the same repository."
+    for name, at in sorted(recovery.volumes.items()):
+        if (status := view.get(BackupStatus, name)) and status.loss and at > status.loss.last_good:
+            yield (
+                f"warning: {name} may have lost its data before that backup; for its earlier "
+                f"files: shoal backup restore --version {version_of(status.loss.last_good)} {name}"
+            )
     yield from (f"note: {note}" for note in recovery.notes)
     for stack in sorted(one.stack for one in view.all(Deployment) if one.state == RUNNING):
         yield f"A deployment of {stack} was under way, and continues: shoal stack history {stack}"

@@ -74,7 +74,8 @@ def check_not_outdated(view: View, found: Mapping[str, Snapshot]) -> None:
 def check_no_loss(view: View, found: Mapping[str, Snapshot]) -> None:
     """Raise Conflict if the newest backups, `found`, were made after a loss of data."""
     for name, one in found.items():
-        if (status := view.get(BackupStatus, name)) and status.loss:
+        status = view.get(BackupStatus, name)
+        if status and status.loss and one.made_at > status.loss.last_good:
             raise Conflict(
                 f"volume {name} may have lost its data before its newest backup; for its earlier "
                 f"files, add --version {version_of(status.loss.last_good)}; for the newest ones, "

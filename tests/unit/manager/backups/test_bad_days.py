@@ -22,6 +22,7 @@ from common.model.task import ContainerSpec
 from common.protocol import backups as actions
 from manager.alerts.news import LASTING_S, Errors
 from manager.backups import coverage, runner
+from manager.backups.recovery_report import closing_lines
 from manager.diagnosis.backup_problems import backup_problems
 from tests.unit.manager.backups.repository import KIT, error_of, nodes
 from tests.unit.manager.local_volumes.disks import disks, other
@@ -82,6 +83,10 @@ async def test_lost_data_sends_an_alert_and_keeps_its_last_version(disks, nodes,
     assert f"restore --version {version_of(good.made_at)} data" in str(problem.remedy)
     with pytest.raises(Conflict, match=f"add --version {version_of(good.made_at)}"):
         await nodes.restore("db")
+    for one in (good, nodes.of("data")[-1]):
+        recovery = Recovery(snapshot=one, volumes={"data": one.made_at})
+        said = " ".join(closing_lines(nodes.store.view(), recovery))
+        assert ("may have lost its data" in said) == (one != good)
     await nodes.run("data")
     assert alerts(nodes) == ()
 
