@@ -1,6 +1,6 @@
 """Calculates how a change would affect the tasks of the cluster. Nothing is changed.
 
-docs/guides/services.md, "Dry runs", describes such dry runs for users.
+docs/reference/services.md, "Dry runs", describes such dry runs for users.
 """
 
 import asyncio

@@ -21,12 +21,8 @@ pytestmark = [
 ]
 
 SETTINGS = {"node_generic_resources": ["gpu=GPU-1"], "service_rights": ["devices", "privileged"]}
-COMPOSE = """services:
-  web:
-    image: web:${VERSION:-1}
-"""
-FILES = {"compose.yaml": COMPOSE, "Dockerfile": "FROM nginx\n", "web/Dockerfile": "FROM nginx\n"}
-FILES |= {"token.txt": "token", "new.txt": "new password"}
+FILES = {"Dockerfile": "FROM nginx\n", "web/Dockerfile": "FROM nginx\n"}
+FILES |= {"token.txt": "token", "new.txt": "new password", "schema.sql": "SELECT 1"}
 
 
 def load_stand_ins(cluster):
@@ -53,7 +49,7 @@ def load_stand_ins(cluster):
     restic = b'#!/bin/sh\n[ "$1" != restore ] || echo rows >/volumes/data/dump.sql\n'
     tools = {"bin/restic": File(restic, 0o755), "bin/pg_dumpall": File(b"#!/bin/sh\n", 0o755)}
     cluster.load(image("postgres:17", tools, ["sleep", "1d"]))
-    for name in ("restic/restic:latest", "backup:1"):
+    for name in ("restic/restic:latest", "report:1", "alpine:latest"):
         cluster.load(image(name, tools, ["true"]))
     cluster.load(*(images.web_archive(cluster.directory, version) for version in (1, 2)))
     for machine in cluster.machines:
@@ -100,10 +96,11 @@ def remove_services(lab, wanted):
 def write_files(page, directory):
     key = routes.certificate("app.example.com").decode()
     files = FILES | {"fullchain.pem": key, "privkey.pem": ""}
-    blocks = re.findall(r"^    services:\n(?:    .+\n)+", manual.PAGES[page].read_text(), re.M)
+    blocks = manual.compose_files(manual.PAGES[page])
     for name, block in zip(("compose.yaml", "shoal.yaml"), blocks, strict=False):
         # The lab's images listen on port 80.
-        files[name] = re.sub(r"app\.example\.com:\d+", "app.test:80", block)
+        block = re.sub(r"app\.example\.com:\d+", "app.test:80", block)
+        files[name] = block.replace("registry.example.com", manual.REGISTRY)
     (directory / "web").mkdir()
     for name, text in files.items():
         (directory / name).write_text(text)

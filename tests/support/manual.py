@@ -1,14 +1,19 @@
 """Finds the commands in the README and the guides, and says how to type them on a lab."""
 
 import re
+import textwrap
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 # test_first_day.py types the commands of first-day.md, on machines with sshd, and test_migrate.py
 # those of from-docker.md, on machines with dockerd. test_teamwork.py types variables.md.
 _ELSEWHERE = ("first-day", "from-docker", "variables")
+# These need packages from the internet, a spare machine or Trivy. Their commands are only parsed.
+_NOT_TYPED = ("tutorial", "how-deployments-work", "replace-a-machine", "production")
 GUIDES = {path.stem: path for path in sorted(ROOT.glob("docs/guides/*.md"))}
-PAGES = {"README": ROOT / "README.md"} | {n: p for n, p in GUIDES.items() if n not in _ELSEWHERE}
+PAGES = {"README": ROOT / "README.md"} | {
+    name: path for name, path in GUIDES.items() if name not in _ELSEWHERE + _NOT_TYPED
+}
 REGISTRY = "localhost:5001"
 
 # Lab machines share this computer's files, so nothing else is ever typed.
@@ -50,7 +55,7 @@ _CREATE = "shoal service create --update-monitor 1ms --rollback-monitor 1ms --na
 
 # Page -> the beginning of a command -> what the page expects that the reader has done before.
 BEFORE = {
-    "README": {
+    "lab": {
         ".venv/bin/python": "m2# " + ANSWERS.format("localhost:8080"),
     },
     "builds": {
@@ -67,41 +72,38 @@ BEFORE = {
         " echo COPY --chmod=755 python /bin/ >>Dockerfile",
         "shoal stack rollback": "echo LABEL version=2 >>Dockerfile; shoal stack deploy shop",
     },
-    "logs": {"shoal logs": f"shoal run --name CONTAINER web:1 true; {_CREATE} web web:1"},
-    "placement": {
-        "shoal service create --name db": "shoal node update --label-add disk=ssd m2",
-    },
     "registries": {
         "shoal push localhost": ANSWERS.format("localhost:5000/v2/"),
         "shoal push registry.example.com/team/web:latest": (
             "shoal tag web:1 registry.example.com/team/web:latest"
         ),
     },
-    "routes": {
-        "shoal service update": f"{_CREATE} web --label shoal.route=app.test:80 web:1;"
-        " until shoal service inspect shoal-proxy; do sleep 0.1; done",
-    },
     "services": {
-        "shoal service update --dry-run": f"{_CREATE} web web:1",
         "shoal service create --name web --depends-on": f"{_CREATE} db postgres:17;"
-        " shoal service create --name migrate --mode replicated-job backup:1",
+        " shoal service create --name migrate --mode replicated-job report:1",
         "shoal service exec agent": f"{_CREATE} agent --mode global agent:1",
     },
     "backups": {
         "shoal service ps": "until shoal service inspect db-backup; do sleep 0.1; done",
     },
     "volumes": {
-        "shoal why": f"{_CREATE} shop_db postgres:17",
-        "shoal volume move": "! shoal volume homes | grep '^data .* m3 '"
-        " || shoal volume move data m2",
+        "shoal volume move": "! shoal volume homes | grep '^blog_data .* m3 '"
+        " || shoal volume move blog_data m2",
     },
 }
 
 
 def commands(page: str) -> list[str]:
-    """Return the commands that follow a prompt in the page's blocks, without their comments."""
-    text = re.sub(r" *\\\n +", " ", PAGES[page].read_text())
+    """Return the commands of a guide and then of its reference page, without their comments."""
+    paths = PAGES[page], ROOT / f"docs/reference/{page}.md"
+    text = re.sub(r" *\\\n +", " ", "".join(path.read_text() for path in paths if path.exists()))
     return re.findall(r"^    +\w*[$#] (.+?)(?:  +# .*)?$", text, re.MULTILINE)
+
+
+def compose_files(page: Path) -> list[str]:
+    """Return the page's compose files. The first is complete, and each later one overrides it."""
+    pattern = r"^    services:\n(?:    .+\n)+|(?<=```yaml\n)services:\n(?:(?!```).+\n)+"
+    return [textwrap.dedent(block) for block in re.findall(pattern, page.read_text(), re.MULTILINE)]
 
 
 def is_left_out(command: str) -> bool:

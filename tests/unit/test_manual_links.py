@@ -1,13 +1,19 @@
-"""Checks the links and the commands in all Markdown pages."""
+"""Checks the links and the commands in all Markdown pages, and the guides' compose files."""
 
+import json
 import re
 import shlex
 from pathlib import Path
 
 import click
+import msgspec
 import pytest
 
 from cli.main import shoal
+from common.compose import project, stack
+from common.errors import Invalid
+from common.model.stack import StackSpec
+from manager.api.admission import admit
 from tests.support import manual
 
 ROOT = Path(__file__).parents[2]
@@ -79,3 +85,28 @@ def test_each_command_of_the_guides_runs_on_a_lab_or_has_a_reason():
     assert [command for command in typed if not re.match(manual.HARMLESS, command)] == []
     patterns = [*manual.LEFT_OUT, *manual.REPLACED]
     assert [one for one in patterns if not any(re.search(one, text) for text in commands)] == []
+
+
+def load_and_validate(*texts):
+    files = {Path(f"/shop/{number}.yaml"): text.encode() for number, text in enumerate(texts)}
+    request = project.Request(Path("/shop"), tuple(files))
+    loaded = project.load(request, {}, lambda path: files.get(path, b"DB_PASSWORD=secret"))
+    spec = json.dumps(stack.stack(loaded, "shop"))
+    for service in msgspec.json.decode(spec, type=StackSpec).services:
+        admit(service)
+
+
+@pytest.mark.parametrize(
+    "page", [ROOT / "README.md", *manual.GUIDES.values()], ids=lambda p: p.stem
+)
+def test_the_compose_files_of_a_guide_are_valid(page):
+    files = manual.compose_files(page)
+    assert len(files) == len(re.findall(r"^ *services:", page.read_text(), re.MULTILINE))
+    for text in files:
+        load_and_validate(*dict.fromkeys([files[0], text]))
+
+
+@pytest.mark.parametrize("deploy", ["{typo: 2}", "{labels: {shoal.typo: x}}"])
+def test_the_check_finds_unknown_keys_and_labels(deploy):
+    with pytest.raises(Invalid, match="typo"):
+        load_and_validate("services: {web: {image: web, deploy: " + deploy + "}}")
