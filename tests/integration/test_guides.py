@@ -23,6 +23,7 @@ pytestmark = [
 SETTINGS = {"node_generic_resources": ["gpu=GPU-1"], "service_rights": ["devices", "privileged"]}
 FILES = {"Dockerfile": "FROM nginx\n", "web/Dockerfile": "FROM nginx\n"}
 FILES |= {"token.txt": "token", "new.txt": "new password", "schema.sql": "SELECT 1"}
+FILES |= {"db.env": "POSTGRES_PASSWORD=secret"}
 
 
 def load_stand_ins(cluster):

@@ -63,7 +63,7 @@ BEFORE = {
         "shoal build --platform": r"printf 'FROM scratch\nCOPY new.txt /' >Dockerfile",
     },
     "compose-projects": {
-        "shoal stack plan": "for file in nginx.conf init.sql db.env; do echo >$file; done",
+        "shoal stack plan": "for file in nginx.conf init.sql; do echo >$file; done",
         "shoal stack deploy -m": "echo 'gzip on;' >nginx.conf",
         "shoal stack cp": "mkdir -p uploads; cp new.txt uploads",
     },
