@@ -38,7 +38,8 @@ def prepare(site: Site, row: Row) -> None:
         with site.place_at_home():
             site.deploy("blog")
     if site.has_visitors:
-        site.wait_answers(row.kinds)
+        # The WebSockets lead to `solo`, which the last row may have restarted.
+        site.wait_answers(sorted({*row.kinds, *(("solo", "port") if row.has_websockets else ())}))
 
 
 def play(site: Site, row: Row) -> Record:

@@ -44,6 +44,7 @@ LONG = (
     "test_first_day.py",
     "test_guides.py",
     "test_teamwork.py",
+    "test_stack_streams.py",
     "test_access.py",
     "test_deploy_role.py",
     "test_stack_builds.py",

@@ -20,7 +20,7 @@ async def test_components_that_worked_for_long_start_again_soon(
     starts: list[float] = []
     enough = asyncio.Event()
 
-    async def lead_once(_: int) -> None:
+    async def lead_once(*_: object) -> None:
         starts.append(loop.time())
         if len(starts) == 10:
             enough.set()
@@ -32,6 +32,7 @@ async def test_components_that_worked_for_long_start_again_soon(
 
     manager: Any = SimpleNamespace(_lead_once=lead_once, raft=SimpleNamespace(transfer=transfer))
     manager._failed_at = []
+    manager._last_leader = SimpleNamespace(take_gap=lambda: None)
     leading = loop.create_task(Manager._lead(manager, 1))
     await enough.wait()
     leading.cancel()
