@@ -3,6 +3,7 @@
 import datetime as dt
 from collections import deque
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -18,6 +19,7 @@ from common.reasons import Reason
 from manager.control.chunked import for_each_in_chunks
 from manager.history import incidents
 from manager.history.last_leader import Gap
+from manager.orchestrator.reconcile_state import is_active
 from manager.specs.servers import is_server
 from manager.store.store import Event, Tx, View
 from manager.store.watch import Kinds
@@ -28,6 +30,14 @@ _PER_PASS = 200
 _DETAIL_MAX = 200
 
 _Key = tuple[IncidentKind, str]
+
+
+class _Run(NamedTuple):
+    """A task stays in the state RUNNING through a reboot. Only its boot id shows the restart."""
+
+    node_id: str
+    boot_id: str
+    since: dt.datetime
 
 
 class IncidentWatch:
@@ -43,7 +53,7 @@ class IncidentWatch:
         self._silence = dt.timedelta()  # how long a node is silent before it is marked down
         self._nodes: dict[str, Node] = {}
         self._services: dict[str, Service] = {}
-        self._running: dict[str, dict[str, str]] = {}  # service id -> task id -> node id
+        self._running: dict[str, dict[str, _Run]] = {}  # by service id and task id
         self._open: dict[_Key, Incident] = {}
         self._planned: dict[_Key, Incident] = {}  # open ones that are stored only if they last
         self._unwritten = deque[Incident]()
@@ -61,7 +71,7 @@ class IncidentWatch:
             return
         written = max(node.updated_at for node in self._nodes.values())
         if self._gap is not None and self._is_gap_new:
-            self._see_gap(self._gap)
+            self._see_gap(view, self._gap)
         for node in self._nodes.values():
             self._see_node(node)
         for kind, id in list(self._open):
@@ -90,7 +100,7 @@ class IncidentWatch:
             case Task() as task if is_gone:
                 self._running.get(task.service_id, {}).pop(task.id, None)
             case Task() as task if task.service_id in self._services:
-                if not isinstance(old, Task) or old.status.state is not task.status.state:
+                if not isinstance(old, Task) or _phase(old) != _phase(task):
                     self._change_task(task, self._services[task.service_id])
 
     @property
@@ -116,7 +126,7 @@ class IncidentWatch:
         period_s = cluster.spec.dispatcher.heartbeat_period / SECOND
         self._silence = dt.timedelta(seconds=MISSED_BEATS * period_s)
 
-    def _see_gap(self, gap: Gap) -> None:
+    def _see_gap(self, view: View, gap: Gap) -> None:
         before = (n.updated_at for n in self._nodes.values() if n.version.index <= gap.version)
         start = max([gap.start, *(at for at in before if at < gap.end)])  # a write needs a leader
         self._gap, self._is_gap_new = gap._replace(start=start), False
@@ -126,30 +136,46 @@ class IncidentWatch:
             detail = f"{_name(leader)} led before" if leader else ""
             incident = self._new(IncidentKind.NO_LEADER, None, start, detail)
             self._unwritten.append(replace(incident, end=gap.end))
+            # The previous leader may have shut down before it could store these.
+            for id, service in self._services.items():
+                is_missing = self._needs_task(id) and not self._has_task(id)
+                if is_missing and any(map(is_active, view.find(Task, service_id=id))):
+                    self._begin(IncidentKind.NO_TASK, service, start)
         elif leader is not None:
             self._begin(IncidentKind.SILENT, leader, start, "it was the leader")
 
     def _change_node(self, node: Node) -> None:
         old, at = self._nodes.get(node.id, node), node.updated_at
         self._nodes[node.id] = node
-        if old.boot_id and old.boot_id != node.boot_id:
+        if has_rebooted := old.boot_id not in ("", node.boot_id):
             self._unwritten.append(replace(self._new(IncidentKind.REBOOT, node, at), end=at))
-        is_unheard = old.status.state is NodeState.UNKNOWN and node.status.state is NodeState.DOWN
-        if is_unheard and node.status.awaited_until is not None:
-            gap, since = self._gap, old.updated_at
-            since = gap.start if gap and since - gap.end < ELECTION else since
-            self._begin(IncidentKind.SILENT, node, since)
+        unheard = self._unheard_since(old)
+        if unheard and node.status.awaited_until is not None:
+            self._begin(IncidentKind.SILENT, node, unheard)
         self._see_node(node)
-        if _serves(old) == _serves(node):
+        if _serves(old) == _serves(node) and not has_rebooted:
             return
         silent = self._open.get((IncidentKind.SILENT, node.id))
         start = silent.start if silent and not old.status.reached_by else at
-        for id in [id for id, tasks in self._running.items() if node.id in tasks.values()]:
-            if self._has_task(id):
-                self._end(IncidentKind.NO_TASK, id, at)
-            elif self._needs_task(id):
-                detail = f"{_name(node)} was down"
+        start = unheard if unheard and has_rebooted else start
+        detail = f"{_name(node)} {'rebooted' if has_rebooted else 'was down'}"
+        for id, runs in self._running.items():
+            if not self._needs_task(id) or all(run.node_id != node.id for run in runs.values()):
+                continue
+            # After a power loss, one node can be back before the fate of another is known.
+            back = min((run.since for run in self._live_runs(id)), default=None)
+            is_past = unheard and back and back > max(start, old.updated_at)
+            if back is None or is_past:
                 self._begin(IncidentKind.NO_TASK, self._services[id], start, detail)
+            if back is not None:
+                self._end(IncidentKind.NO_TASK, id, back if is_past else at)
+
+    def _unheard_since(self, node: Node) -> dt.datetime | None:
+        """Return when `node` was last known to be up, if this leader has yet to hear from it."""
+        gap, at = self._gap, node.updated_at
+        if node.status.state is not NodeState.UNKNOWN:
+            return None
+        return gap.start if gap and at - gap.end < ELECTION else at
 
     def _see_node(self, node: Node) -> None:
         status, at = node.status, node.updated_at
@@ -169,13 +195,15 @@ class IncidentWatch:
 
     def _index_task(self, task: Task) -> None:
         if task.status.state is TaskState.RUNNING:
-            self._running.setdefault(task.service_id, {})[task.id] = task.node_id
+            run = _Run(task.node_id, task.status.boot_id, task.updated_at)
+            self._running.setdefault(task.service_id, {})[task.id] = run
 
     def _change_task(self, task: Task, service: Service) -> None:
         state, at = task.status.state, task.updated_at
         has_run = self._running.get(service.id, {}).pop(task.id, None) is not None
         self._index_task(task)
         if state is TaskState.COMPLETE and not is_server(service):
+            self._end(IncidentKind.NO_TASK, service.id, at)
             return
         has_failed = state in (TaskState.FAILED, TaskState.REJECTED, TaskState.COMPLETE)
         if has_failed and RUN_OF not in service.spec.labels:  # the user has seen that one fail
@@ -192,8 +220,13 @@ class IncidentWatch:
             self._begin(IncidentKind.NO_TASK, service, at, detail, is_planned=not has_failed)
 
     def _has_task(self, service_id: str) -> bool:
-        nodes = map(self._nodes.get, self._running.get(service_id, {}).values())
-        return any(node is not None and _serves(node) for node in nodes)
+        return any(self._live_runs(service_id))
+
+    def _live_runs(self, service_id: str) -> Iterator[_Run]:
+        for run in self._running.get(service_id, {}).values():
+            node = self._nodes.get(run.node_id)
+            if node is not None and _serves(node) and run.boot_id in ("", node.boot_id):
+                yield run
 
     def _needs_task(self, service_id: str) -> bool:
         service = self._services.get(service_id)
@@ -232,6 +265,10 @@ class IncidentWatch:
             stack = stack_of(of.spec.labels, of.spec.task_template)
             return replace(incident, subject=of.id, name=of.spec.name, stack=stack)
         return replace(incident, subject=of.id, name=_name(of)) if of else incident
+
+
+def _phase(task: Task) -> tuple[TaskState, str]:
+    return task.status.state, task.status.boot_id
 
 
 def _name(node: Node) -> str:

@@ -13,7 +13,7 @@ from common.model.access import AccessRole, Caller
 from common.model.alert import Incident, IncidentKind
 from common.model.extension_labels import ROUTE, STACK
 from common.model.node import Node, NodeState, NodeStatus
-from common.model.task import Task, TaskState
+from common.model.task import Task, TaskState, TaskStatus
 from common.protocol.usage_history import RouteTraffic
 from common.reasons import Reason
 from manager.access.scope import ScopedView
@@ -186,3 +186,38 @@ async def test_an_outage_lasts_until_its_service_is_removed(world: World):
     await world.end_task(TaskState.FAILED, 40)
     await world.write(lambda tx: tx.delete(type(WEB), WEB.id), 50)
     assert "shop_web had no task for 40 s" in world.lines()
+
+
+@pytest.mark.parametrize(
+    ("fates", "outage"),
+    [
+        (["rebooted"], "m1 rebooted"),
+        (["rebooted", "rebooted"], "m2 rebooted"),
+        (["rebooted", "lost"], "m2 was down"),
+        (["rebooted", "stayed"], ""),
+        (["stayed", "rebooted"], ""),
+    ],
+)
+async def test_a_power_loss_is_an_outage_until_the_first_task_is_back(world: World, fates, outage):
+    async def boot(node: Node, boot_id: str) -> None:
+        await world.put(replace(node, boot_id=boot_id), then_s=4)
+        status = TaskStatus(state=TaskState.RUNNING, boot_id=boot_id)
+        await world.put(build.task(WEB, id=node.id, node=node, status=status), then_s=2)
+
+    nodes = [M1, M2][: len(fates)]
+    for node in nodes:
+        await boot(node, "stayed")
+    await world.end_task(TaskState.SHUTDOWN, 100)
+    await world.elect(120, M1)
+    for node, fate in zip(nodes, fates, strict=True):
+        await (world.lose(node, 1) if fate == "lost" else boot(node, fate))
+    found = [line for line in world.lines() if line.startswith("shop_web")]
+    assert found == [f"shop_web had no task for 124 s: {outage}"] * bool(outage)
+
+
+async def test_an_outage_that_the_previous_leader_could_not_store(world: World):
+    await world.end_task(TaskState.SHUTDOWN, 0)
+    await world.put(build.task(WEB))
+    await world.elect(60, M1)
+    await world.start_task(5)
+    assert "shop_web had no task for 60 s" in world.lines()
