@@ -7,11 +7,12 @@ import asyncio
 import contextlib
 import errno
 import logging
+import math
 import os
 import shutil
 import threading
-from collections import Counter
-from collections.abc import AsyncGenerator, Iterable
+from collections import Counter, defaultdict
+from collections.abc import AsyncGenerator, Collection, Iterable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -25,6 +26,8 @@ log = logging.getLogger(__name__)
 
 AGE_MAX_S = 7 * 86400
 SERVICE_BYTES = 200_000_000  # twice a container's log, so that crashes do not displace a full one
+SERVICE_TASKS = 1000
+_NEWEST_TASKS = 500  # of these, so many are kept however briefly they ran
 NODE_BYTES = 2_000_000_000
 NODE_SHARE = 20  # on a small disk, all logs together get this part of it
 PRUNE_S = 60.0
@@ -35,6 +38,32 @@ class File(NamedTuple):
     written_s: float
     size: int
     path: Path
+
+    @property
+    def task(self) -> str:
+        return self.path.name.rpartition(".log")[0]
+
+
+def surplus(files: Collection[File]) -> set[File]:
+    """Return the files of a service's most short-lived tasks, if it has too many.
+
+    A task has run between the last lines of its neighbours in the slot. Unlike the size of its
+    log, that tells a quiet server from a verbose crash.
+    """
+    ends = {file.task: file.written_s for file in sorted(files)}
+    if len(ends) <= SERVICE_TASKS:
+        return set()
+    tasks, slots = sorted(ends, key=ends.__getitem__), defaultdict[str, list[str]](list)
+    for task in tasks:
+        slots[task.rpartition(".")[0]].append(task)
+    spans = {
+        task: ends[after] - ends[before]
+        for slot in slots.values()
+        for before, task, after in zip(slot, slot[1:], slot[2:], strict=False)
+    }
+    older = sorted(tasks[:-_NEWEST_TASKS], key=lambda task: spans.get(task, math.inf))
+    brief = set(older[: len(tasks) - SERVICE_TASKS])
+    return {file for file in files if file.task in brief}
 
 
 def expired(files: Iterable[File], now_s: float, room: Room) -> list[File]:
@@ -108,15 +137,17 @@ class LogArchive:
 
     def _find(self, service_id: str, since_s: float) -> list[str]:
         files = sorted(_files(self._directory / service_id))
-        names = (file.path.name for file in files if file.written_s >= since_s)
-        return [*dict.fromkeys(name.rpartition(".log")[0] for name in names)]
+        return [*dict.fromkeys(file.task for file in files if file.written_s >= since_s)]
 
     def _prune(self) -> None:
         if not self._directory.exists():
             return
         services = list(self._directory.iterdir())
-        files = [file for service in services for file in _files(service)]
-        for file in expired(files, self._clock.now().timestamp(), read_room(self._directory)):
+        groups = [_files(service) for service in services]
+        brief = {file for group in groups for file in surplus(group)}
+        files = (file for group in groups for file in group if file not in brief)
+        now_s = self._clock.now().timestamp()
+        for file in (*brief, *expired(files, now_s, read_room(self._directory))):
             file.path.unlink(missing_ok=True)
         for service in services:
             with self._lock, contextlib.suppress(OSError):  # it is not empty

@@ -1,11 +1,14 @@
 """Tests which logs of deleted tasks a node keeps."""
 
+import os
 import random
 from pathlib import Path
 
 import pytest
 
 from common.disk.disk_room import Room
+from tests.support.memory_proposer import LoopClock
+from worker.engine.logs import archive
 from worker.engine.logs.archive import AGE_MAX_S, NODE_BYTES, SERVICE_BYTES, File, expired
 
 GB = 10**9
@@ -34,3 +37,27 @@ def test_a_night_of_crashes_leaves_the_log_before_them_unless_the_disk_is_full()
     files += [File(-at, 4096, Path(f"web/{at}")) for at in range(0, 43200, 5)]
     assert expired(files, 0, Room(20 * GB, 5 * GB)) == []
     assert len(expired(files, 0, Room(20 * GB, GB))) == len(files)
+
+
+async def test_crashes_displace_each_other_but_no_task_that_ran_for_long(tmp_path, monkeypatch):
+    monkeypatch.setattr(archive, "read_room", lambda _: Room(100 * GB, 50 * GB))
+    logs = archive.LogArchive(tmp_path, tmp_path, clock := LoopClock())
+    (tmp_path / "web").mkdir()
+
+    def write(name: str, at_s: float) -> None:
+        (path := tmp_path / "web" / name).touch()
+        os.utime(path, (0, clock.now().timestamp() - 86400 + at_s))
+
+    write("web.1.quiet.log", 100)  # its only line is from its start
+    write("web.1.busy.log.1", 4300)
+    write("web.1.busy.log", 7999)
+    for at_s in range(0, 12000, 8):
+        write(f"web.2.{at_s}.log", at_s)
+        if at_s < 100 or 4000 <= at_s < 4200 or at_s >= 8000:
+            write(f"web.1.{at_s}.log", at_s)
+        if at_s % 2000 == 1992:
+            logs._prune()
+    kept = await logs.find("web", 0)
+    assert len(kept) == archive.SERVICE_TASKS
+    assert {"web.1.quiet", "web.1.busy", "web.2.0", "web.2.11984"} <= {*kept}
+    assert (tmp_path / "web/web.1.busy.log.1").exists()
