@@ -223,9 +223,11 @@ def _other_copies(view: View, record: VolumeRecord) -> Uncovered | None:
 def _unnamed(view: View, service: Service) -> Iterator[tuple[str, str, bool]]:
     container = service.spec.task_template.container_spec or ContainerSpec()
     declared = unnamed_volumes.reported(view.find(Task, service_id=service.id), container.image)
+    if is_job := service.spec.mode.is_job:
+        declared = None  # a job mostly runs a server's image as a client, with an empty VOLUME
     # Global services mostly run a server's image as an agent.
     is_agent = service.spec.mode.global_ is not None and not databases.served_by(container)
-    is_scratch = is_agent or sharing.label_of(service) == local_volumes.ANYWHERE
+    is_scratch = is_job or is_agent or sharing.label_of(service) == local_volumes.ANYWHERE
     for path, reason in unnamed_volumes.lost_paths(container, declared).items():
         remedy = "copy the files out, and mount a named volume at this path"
         yield f"{service.spec.name}:{path}", f"{reason}; {remedy}", is_scratch
@@ -236,10 +238,10 @@ def _unnamed(view: View, service: Service) -> Iterator[tuple[str, str, bool]]:
 
 def _gaps(view: View, service: Service) -> Iterator[tuple[str, str, bool]]:
     """Yield each place of `service` without a backup, the reason, and whether the user wants it."""
-    binds = () if service.spec.mode.is_job else local_volumes.data_binds(service.spec.task_template)
+    binds = local_volumes.data_binds(service.spec.task_template)
     for path in dict.fromkeys(mount.source.rstrip("/") for mount in binds):
         yield path, "it is a bind mount; use a named volume", False
-    yield from () if service.spec.mode.is_job else _unnamed(view, service)
+    yield from _unnamed(view, service)
     for mount in cluster_volumes.mounts(service.spec.task_template):
         if not mount.read_only:
             yield mount.source, "it is a cluster volume; back it up in its storage system", False

@@ -5,6 +5,7 @@ from msgspec.structs import replace
 
 from common.model.extension_labels import STACK
 from common.model.mounts import Mount
+from common.model.service import ReplicatedJob, ServiceMode
 from common.model.task import ContainerSpec, ContainerStatus, TaskState, TaskStatus
 from manager.backups import coverage
 from manager.specs import unnamed_volumes
@@ -63,4 +64,18 @@ async def test_data_outside_of_named_volumes_is_listed(labels, image, args, targ
     await store.update(lambda tx: [tx.put(service), tx.put(task)])
     assert [one.name for one in coverage.uncovered(store.view())] == [f"db:{at}" for at in lost]
     assert len(unnamed_volumes.warnings(store.view(), service)) == len(lost) * len(labels)
+    await store.close()
+
+
+async def test_the_mounts_of_a_job_are_listed_but_not_the_volumes_of_its_image() -> None:
+    mounts = (Mount(type="bind", source="/srv/out", target="/out"), Mount(target="/work"))
+    job = build.service("dump", container_spec=ContainerSpec(image="postgres", mounts=mounts))
+    job = replace(job, spec=replace(job.spec, mode=ServiceMode(replicated_job=ReplicatedJob())))
+    status = TaskStatus(
+        state=TaskState.COMPLETE, container_status=ContainerStatus(), image_volumes=("/data",)
+    )
+    store = memory_store()
+    await store.update(lambda tx: [tx.put(job), tx.put(build.task(job, status=status))])
+    found = {one.name: one.is_wanted for one in coverage.uncovered(store.view())}
+    assert found == {"/srv/out": False, "dump:/work": True}
     await store.close()
