@@ -91,7 +91,7 @@ def of_step(view: View, step: Step, now: dt.datetime, *, has_ended: bool = False
     if service.spec.mode.is_job and not step.is_one_time:
         return Progress(of_idle_job(service), is_ready=True)
     found = of_service(view, service, now, since=step.applied_at)
-    if found.is_ready or found.failure or not (cause := _absent_home(view, service)):
+    if found.is_ready or found.failure or not (cause := _absent_home(view, service, "it")):
         return found
     if step.is_changed or step.is_one_time or update.is_under_way(service):
         # Its own tasks name their home, but not that of a dependency.
@@ -101,7 +101,7 @@ def of_step(view: View, step: Step, now: dt.datetime, *, has_ended: bool = False
     return dataclasses.replace(found, text=f"unchanged, but {cause}", is_ready=True, doubt=cause)
 
 
-def _absent_home(view: View, service: Service) -> str:
+def _absent_home(view: View, service: Service, own_name: str) -> str:
     """Say that `service`, or one that it waits for, lacks the node with its volumes; or ""."""
     for one in (service, *dependencies.blockers(view, service)):
         in_stack = one.spec.labels.get(STACK) == service.spec.labels.get(STACK)
@@ -111,7 +111,8 @@ def _absent_home(view: View, service: Service) -> str:
             and (node := absent_nodes.awaited_home(view, one))
         ):
             why = obstacle(view, node.id, TaskSpec())
-            return f"{one.spec.name} is down: its volume is on node {name_of(node)}, which {why}"
+            name = own_name if one is service else one.spec.name
+            return f"{name} is down: its volume is on node {name_of(node)}, which {why}"
     return ""
 
 
@@ -282,7 +283,7 @@ def absence_warnings(view: View, names: Iterable[str]) -> list[str]:
     short: dict[str, list[str]] = {node.id: [] for node in view.all(Node) if node_is_down(node)}
     outages = set()
     for service in (one for name in names for one in view.find(Service, name=name)):
-        if cause := _absent_home(view, service):
+        if cause := _absent_home(view, service, service.spec.name):
             outages.add(f"{cause}; see: shoal why")
             continue
         nodes, mode = absent_nodes.suitable_for(view, service.spec), service.spec.mode

@@ -672,6 +672,7 @@ async def test_the_absent_home_of_an_unchanged_service(cluster, how, condition):
         assert images() == ["front:1"] * 3
         ended = await cluster.deploy(release(2))
         assert (ended.state, ended.verdict) == ("succeeded", "unverified")
+        assert ended.error == cause.replace("s_api", "s_api: it")
         assert images() == ["front:2"] * 3
 
 
