@@ -180,6 +180,7 @@ class Report(TypedDict):
 class Deployment(TypedDict):
     Number: int
     CreatedAt: str
+    FinishedAt: str | None
     By: str
     Author: NotRequired[str]
     Message: str

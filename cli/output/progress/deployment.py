@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import datetime as dt
+import itertools
 import re
 import secrets
 import sys
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
@@ -20,7 +22,7 @@ from cli.output.progress.manager_wait import SILENCE_S
 from cli.output.progress.service_progress import interruptible, log_excerpt
 from cli.output.progress.stack_progress import DeployTimeout, Display, Progress
 from cli.output.safe_terminal import say
-from common.model.extension_labels import SOURCES
+from common.model.extension_labels import ROUTE, SOURCES, STACK
 from common.reasons import Reason
 from common.verdict import State
 
@@ -32,6 +34,7 @@ T = TypeVar("T")
 POLL_S = 0.1
 _ELECTION_S = 10.0
 _PER_POLL = 20  # for each such number of services, the pause between requests grows by POLL_S
+_LOGS_MAX = 3  # services whose logs are printed if only a route has failed
 _SIGNS = {"create": "+", "update": "~", "remove": "-"}
 _DIGEST = re.compile(r"@sha256:[0-9a-f]+")
 
@@ -167,12 +170,33 @@ def failure(client: Client, stack: str, deployment: Deployment) -> CliError:
     with contextlib.suppress(CliError, OSError, HttpError):  # the task may be deleted by now
         if id := deployment["FailedTask"]:
             lines += log_excerpt(client, client.get(f"/tasks/{id}"))
+        elif verb == "failed" and all(one["IsReady"] for one in deployment["Services"]):
+            for excerpt in itertools.islice(_route_logs(client, stack, deployment), _LOGS_MAX):
+                lines += excerpt
     if deployment["State"] == "failed" and not deployment["RolledBackBy"]:
         lines += who_runs_what(deployment)
         if _has_ever_succeeded(client, stack):
             lines.append(f"To go back, run: shoal stack rollback {stack}")
         lines.append("For what to do, run: shoal why")
     return NotReady("\n".join(map(fmt.printable, lines)), State.FAILED)
+
+
+def _route_logs(client: Client, stack: str, deployment: Deployment) -> Iterator[list[str]]:
+    """Yield the end of a task's log for each changed service, and then for other routed ones.
+
+    The errors of php-fpm, for example, are often in the log of the nginx in front of it.
+    """
+    changed = {one["Name"] for one in deployment["Services"] if one["IsChanged"]}
+    services = client.get("/services", filters={"label": [f"{STACK}={stack}"]})
+    routed = {one["Spec"]["Name"] for one in services if ROUTE in one["Spec"]["Labels"]}
+    at = dt.datetime.fromisoformat
+    end = at(deployment["FinishedAt"] or deployment["CreatedAt"])  # later tasks are a rollback's
+    for name in (*sorted(changed & routed), *sorted(changed - routed), *sorted(routed - changed)):
+        tasks = client.get("/tasks", filters={"service": [name]})
+        own = (task for task in tasks if at(task["CreatedAt"]) < end and "JobIteration" not in task)
+        task = max(own, key=lambda task: at(task["CreatedAt"]), default=None)
+        if task and (excerpt := log_excerpt(client, task)):
+            yield excerpt
 
 
 def _has_ever_succeeded(client: Client, stack: str) -> bool:

@@ -29,14 +29,14 @@ def deploy(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("cli.output.progress.deployment.POLL_S", 0)
 
-    def run(*answers, earlier="succeeded", flags=()):
+    def run(*answers, earlier="succeeded", flags=(), objects=None):
         left, posted = list(answers), []
 
         def call(_, method, path, body=None, query=None, **__):
             if (method, path) == ("GET", PATH):
                 return {"Enabled": True, "Deployments": [deployment(earlier, 3)]}
             if not path.startswith(PATH):
-                return []
+                return (objects or {}).get(path, [])
             if query and query.get("dryRun"):
                 return {}
             posted.extend([body] if body else [])
@@ -118,3 +118,15 @@ def test_a_release_is_announced_once_when_all_its_services_are_live(deploy):
     partly, whole = (deployment("running", Services=[live, one]) for one in (web, live))
     assert " is live" not in deploy(partly, deployment("failed"))[0].output
     assert deploy(partly, whole, whole, deployment("succeeded"))[0].output.count(" is live") == 1
+
+
+def test_a_failed_route_shows_the_log_of_the_release_and_not_of_its_rollback(deploy, monkeypatch):
+    monkeypatch.setattr("cli.output.progress.service_progress.last_lines", lambda *_: ["Fatal"])
+    status = {"ContainerStatus": {"ContainerID": "c"}}
+    tasks = [
+        {"ID": id, "CreatedAt": f"2026-01-01T00:00:{second}Z", "Status": status}
+        for id, second in (("old", "01"), ("new", "10"), ("back", "30.5"))
+    ]
+    failed = deployment("succeeded", State="failed", FinishedAt="2026-01-01T00:00:30Z")
+    said, _ = deploy(deployment("running"), failed, objects={"/tasks": tasks})
+    assert "Last log lines of task new:\n  Fatal" in str(said.exception)
