@@ -102,7 +102,8 @@ def wait_ended(
         while True:
             if announces and _is_live(deployment):
                 announces, taken_s = False, time.monotonic() - client.created_s
-                display.note(f"The release is live after {taken_s:.1f} s; watching it for failures")
+                what = "rollback" if deployment["RollbackTo"] else "release"
+                display.note(f"The {what} is live after {taken_s:.1f} s; watching it for failures")
             display.show(_lines(deployment, verbose=verbose))
             if deployment["State"] != "running":
                 return deployment
