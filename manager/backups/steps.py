@@ -345,7 +345,8 @@ class Steps:
             if now is None or now.record.home != node_id:
                 raise Stopped("it has been moved or removed meanwhile")
             if now.obstacle:
-                raise Conflict(f"volume {now.name} is not backed up: {now.obstacle}")
+                which = f"volume {now.name} is not backed up: " if len(group) > 1 else ""
+                raise Conflict(which + now.obstacle)
         node = view.get(Node, node_id)
         if node is None or not nodes.is_ready(view, node_id):
             home = nodes.names_of(filter(None, [group[0].record.on(node_id)]))

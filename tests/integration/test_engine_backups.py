@@ -110,9 +110,9 @@ async def test_a_volume_comes_back_with_all_that_its_files_had(node: BackupNode)
         TaskVolume(name="unused", may_be_empty=True),
     )
     assert saved.refused == {
-        "new": "volume new has become empty; if that is intended, run: shoal backup run "
+        "new": "the volume has become empty; if that is intended, run: shoal backup run "
         "--allow-empty new new",
-        "gone": "volume gone is not on this node",
+        "gone": "the volume is not on this node",
     }
     db, unused = saved.snapshots
     assert (db.name, db.stack, db.size, db.made_at) == ("db", "a,b", len(NOISE), FIRST_NIGHT)

@@ -110,16 +110,16 @@ async def _age(volumes: Volumes, copy: Staged, name: str) -> VolumeAge:
 def _obstacle(volumes: Volumes, name: str) -> str:
     volume = volumes.record(name)
     if volume is None:
-        return f"volume {name} is not on this node"
+        return "the volume is not on this node"
     if not volume.plain:
-        return f"volume {name} has a driver or options, so its files are not in its own directory"
+        return "the volume has a driver or options, so its files are not in its own directory"
     return ""
 
 
 def _without_data(directory: Path, volumes: Sequence[TaskVolume]) -> dict[str, str]:
     return {
         volume.name: (
-            f"volume {volume.name} has become empty; if that is intended, run: shoal backup run "
+            "the volume has become empty; if that is intended, run: shoal backup run "
             f"--allow-empty {volume.name} {volume.name}"
         )
         for volume in volumes
