@@ -67,8 +67,8 @@ async def test_a_line_keeps_its_origin_after_its_task_is_deleted() -> None:
             yield ClusterLine(task_id="t", stream=1, time_ns=time_ns, data=b"one\n")
             tasks.clear()
 
-    api = SimpleNamespace(tasks=SimpleNamespace(peek=tasks.get))
-    manager = SimpleNamespace(dispatcher=SimpleNamespace(logs=logs), api=api)
+    store = SimpleNamespace(view=lambda: SimpleNamespace(get=lambda _, id: tasks.get(id)))
+    manager = SimpleNamespace(dispatcher=SimpleNamespace(logs=logs), store=store)
 
     async def serve(request: web.Request) -> web.StreamResponse:
         return await cluster_logs(request, cast(Any, SimpleNamespace(manager=manager)), tty=True)

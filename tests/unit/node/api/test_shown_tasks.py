@@ -20,8 +20,9 @@ async def test_a_failed_task_has_a_message_and_a_process_id() -> None:
         container_status=ContainerStatus(container_id="c1", exit_code=1),
     )
     task = replace(build.task(build.service()), status=status)
-    api = SimpleNamespace(tasks=SimpleNamespace(get=lambda _: task, networks=lambda _: [[]]))
-    daemon: Any = SimpleNamespace(manager=SimpleNamespace(api=api))
+    api = SimpleNamespace(tasks=SimpleNamespace(networks=lambda _: [[]]))
+    store = SimpleNamespace(view=lambda: SimpleNamespace(get=lambda *_: task))
+    daemon: Any = SimpleNamespace(manager=SimpleNamespace(api=api, store=store))
     response = await TaskRoutes(daemon).inspect(
         make_mocked_request("GET", "/tasks/t1", match_info={"id": "t1"})
     )
