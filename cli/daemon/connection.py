@@ -9,10 +9,11 @@ import io
 import re
 import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import IO, Any
+from typing import IO, Any, TypeVar
 
 from cli.daemon.errors import CliError, ConnectionLost, HttpError
 
+T = TypeVar("T")
 Body = bytes | IO[bytes] | Iterable[bytes]
 
 PIECE = 65536  # maximum number of bytes to read at once, and the maximum length of a line
@@ -124,18 +125,20 @@ class Relayed(socket.socket):
         self._why_lost = why_lost
 
     def recv(self, size: int, flags: int = 0, /) -> bytes:
-        buffer = bytearray(size)
-        return bytes(buffer[: self.recv_into(buffer, size, flags)])
+        return self._receive(super().recv, size, flags)
 
     def recv_into(self, buffer: Any, nbytes: int = 0, flags: int = 0) -> int:
+        return self._receive(super().recv_into, buffer, nbytes, flags)
+
+    def _receive(self, read: Callable[..., T], *arguments: object) -> T:
         try:
-            count = super().recv_into(buffer, nbytes, flags)
+            received = read(*arguments)
         except ConnectionResetError:
             self._check()
             raise
-        if not count:
+        if not received:
             self._check()
-        return count
+        return received
 
     def _check(self) -> None:
         if why := self._why_lost():
