@@ -132,6 +132,9 @@ class Site:
         moments[FIRST] = min(one.answered for one in answers if one.text == code) - began
         moments[ONLY] = min(one.answered for one in answers if one.sent > last_other) - began
         failed = sum(one.text is None for one in answers)
+        # A run with --large takes many minutes, and would otherwise seem to hang.
+        lab = self.shell.cluster.directory.name
+        print(f"{lab}: {code!r} took {moments[ENDED]:.1f} s", file=sys.stderr)
         return Round(began, moments, failed, len(answers), self.relay.connections, self.relay.sent)
 
     def login_round_trips(self) -> float:
