@@ -23,6 +23,7 @@ from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.clock import Clock
 from common.config import SWARM_DIRECTORY, DaemonConfig
 from common.errors import Forbidden, NotManager
+from common.host.malloc import freeze
 from common.ids import Ids
 from common.model.access import Caller
 from common.protocol.usage_history import RouteTraffic
@@ -36,7 +37,6 @@ from node.daemon_directories import (
     pair_directories,
 )
 from node.host.limits import HEAD_LIMIT
-from node.host.malloc import freeze
 from node.host.systemd import (
     ask_for_time,
     drop_socket,

@@ -21,11 +21,11 @@ from common.asyncio_tasks import read_in_thread
 from common.clock import Clock, SystemClock
 from common.config import DaemonConfig, load
 from common.errors import Forbidden, Invalid, ShoalError
+from common.host.malloc import configure_malloc, freeze
 from common.ids import Ids
 from common.version import VERSION
 from common.wire.proxies import proxies_in_use
 from node.host.limits import raise_open_files, restore_open_files
-from node.host.malloc import configure_malloc, freeze
 from node.host.systemd import feed_watchdog
 from node.listeners.lasting_sockets import LastingSocket, pass_on
 from worker.background_tasks import BackgroundTasks

@@ -2,7 +2,7 @@
 
 import gc
 
-from node.host.malloc import YOUNG_MAX, freeze
+from common.host.malloc import YOUNG_MAX, freeze
 
 
 def pytest_configure() -> None:

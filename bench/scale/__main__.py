@@ -39,7 +39,7 @@ from bench.scale import scheduling as placing
 from bench.scale import volumes
 from bench.scale.cluster import template
 from bench.scale.scheduling import Load, Row
-from node.host.malloc import freeze
+from common.host.malloc import freeze
 
 Measure = Callable[[], Awaitable[Row | Sequence[Row]]]
 

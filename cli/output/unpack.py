@@ -16,9 +16,7 @@ from pathlib import Path, PurePosixPath
 
 from cli.daemon.errors import CliError
 
-# tarfile copies each chunk several times. For larger ones, malloc gets new pages from the kernel
-# every time, which costs more than all the rest.
-_CHUNK = 64 * 1024
+_CHUNK = 128 * 1024  # tarfile copies each chunk several times, so it should fit the CPU's cache
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 _PASS = getattr(os, "O_PATH", os.O_RDONLY) | os.O_DIRECTORY  # needs no permission to list
 

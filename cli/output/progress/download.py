@@ -77,7 +77,11 @@ def save_archive(stream: ExecStream, path: str, target: str) -> None:
 
     Raises CliError.
     """
+    # Imported here, because ctypes would slow the start of other commands.
+    from common.host.malloc import configure_malloc
+
     check_target(target)
+    configure_malloc()
     if target == "-":
         while data := stream.read():
             sys.stdout.buffer.write(data)

@@ -1,4 +1,4 @@
-"""Keeps the daemon's resident memory small."""
+"""Keeps a process's resident memory small, and its buffers cheap."""
 
 import ctypes
 import gc
