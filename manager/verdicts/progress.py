@@ -167,7 +167,7 @@ def of_service(
             tasks = [task for task in tasks if task.node_id in places]
         judged = replace(service, update_status=None) if takes_old else service
         found = _of_lasting(view, judged, tasks, everything, now)
-        if takes_old and found.is_ready:
+        if takes_old and found.is_ready and not is_scaled_to_zero(service):
             found = dataclasses.replace(found, doubt="it runs, but its update is still paused")
     if found.is_ready and loop is not None and now is not None:
         text = f"its tasks keep failing: {ending(loop.tasks[-2])}"
@@ -274,6 +274,7 @@ def _excused(view: View, service: Service, tasks: Sequence[Task]) -> int:
         task.slot
         for task in filter(is_active, tasks)
         if task.node_id in down or (task.status.state is TaskState.PENDING and task.status.err)
+        if task.status.reason is not Reason.VOLUME_MOVING
     }
     return min(len(slots), sum(absent_nodes.capacity(node, service.spec) for node in nodes))
 

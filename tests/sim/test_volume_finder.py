@@ -11,6 +11,14 @@ from tests.support.volume_finder.draw import sequence
 from tests.support.volume_finder.runs import run
 
 CASES = {
+    "a replica gets its files back while a node is away": (
+        "deploy queue; move part-2 @part-2+2; join-again @part-2; move part-2 @part-1+2; "
+        "lose-disk @part-1+2"
+    ),
+    "a restore after a failed deployment": (
+        "deploy db; lose-disk @data; away @data; rm-down-nodes; deploy db most=1"
+    ),
+    "a restore beside a twin": "deploy db report; deploy --docker db name=db2; lose-disk @data",
     "a renamed service": "deploy db; deploy --no-prune db name=db2; rm-renamed",
     "a prune on a drained home": "deploy db; drain @data; prune @data; activate @data",
     "from no replica to two": "deploy db; scale db 0; scale db 2",

@@ -257,10 +257,12 @@ class User:
         except Unknown:
             raise Broken("unknown remedy", _shown(problem)) from None
         except ShoalError as error:
-            if not problem.remedy.startswith("try again"):
+            if problem.remedy.startswith("try again"):
+                # What has ended the command may last, and the command names it.
+                await self.commands.run(problem.remedy.rpartition(": shoal ")[2].split())
+            # The files can be in place while a second problem keeps a service down.
+            elif not (" is done, but " in str(error) and await self._rest()):
                 raise Broken("remedy fails", f"{_shown(problem)} -> {error}") from None
-            # What has ended the command may last, and the command names it.
-            await self.commands.run(problem.remedy.rpartition(": shoal ")[2].split())
         if _shown(problem) in map(_shown, await self._rest()):
             raise Broken("remedy changes nothing", _shown(problem))
         return True
