@@ -167,8 +167,9 @@ def of_service(
             tasks = [task for task in tasks if task.node_id in places]
         judged = replace(service, update_status=None) if takes_old else service
         found = _of_lasting(view, judged, tasks, everything, now)
-        if takes_old and found.is_ready and not is_scaled_to_zero(service):
-            found = dataclasses.replace(found, doubt="it runs, but its update is still paused")
+        if takes_old and found.is_ready:
+            state = "is stopped, and" if is_scaled_to_zero(service) else "runs, but"
+            found = dataclasses.replace(found, doubt=f"it {state} its update is still paused")
     if found.is_ready and loop is not None and now is not None:
         text = f"its tasks keep failing: {ending(loop.tasks[-2])}"
         is_slow = loop.ends_at - now > _CRASH_WATCH
