@@ -2,9 +2,10 @@
 
 from common.model.node import Node
 from common.model.volume import CopyState
+from manager.queries import nodes
 from manager.specs.local_volumes import HOME
 from manager.store.view import View
-from manager.volume_rules import nodes, records, sharing, users
+from manager.volume_rules import records, sharing, users
 
 SHOWN_MAX = 10
 

@@ -17,9 +17,9 @@ from manager.api.list_filters import Filters, Test, one_of, select
 from manager.api.manager_status import Managers
 from manager.api.node_removal import leaving_with
 from manager.ca import revocation
+from manager.queries.nodes import name_of, to_type
 from manager.specs.lookup import check_version, resolve
 from manager.store.store import Store, Tx, View
-from manager.volume_rules.nodes import name_of, to_type
 
 
 class Nodes:

@@ -8,12 +8,14 @@ from common.model.node import Node, NodeState
 from common.model.service import Service
 from common.model.volume import CopyState, VolumeRecord
 from manager.api.nodes import find_node
+from manager.queries import nodes
+from manager.queries.nodes import name_of
 from manager.specs import constraint, local_volumes
 from manager.specs.node_release import VOLUME_HOMES, check_managers
 from manager.specs.task_dirty import constraints
 from manager.store.store import Store, Tx, View
-from manager.volume_rules import changes, earlier_homes, homes, nodes, records, sharing, users
-from manager.volume_rules.nodes import name_of, names_of
+from manager.volume_rules import changes, earlier_homes, homes, records, sharing, users
+from manager.volume_rules.nodes import names_of
 from manager.volume_rules.sharing import Sharing
 
 

@@ -23,10 +23,10 @@ from manager.backups.repository import (
 )
 from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.local_volumes.prepared import Progress
+from manager.queries import nodes
 from manager.specs import cron
 from manager.specs.node_release import REPOSITORY_BACKUPS, check_managers, check_release
 from manager.store.store import Store, Tx, View
-from manager.volume_rules import nodes
 
 KIT_MAX = 100_000  # bytes
 

@@ -35,11 +35,12 @@ from manager.backups.versions import LATEST
 from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.local_volumes.move_plan import source_of
 from manager.local_volumes.node_disks import NodeDisks
+from manager.queries import nodes
+from manager.queries.nodes import name_of
 from manager.specs.local_volumes import HOME
 from manager.store.store import Store, Tx, View
 from manager.verdicts.judge import Routes
-from manager.volume_rules import changes, nodes, records, sharing
-from manager.volume_rules.nodes import name_of
+from manager.volume_rules import changes, records, sharing
 
 CONNECT_S = 60.0  # a node that runs has this long to connect to the leader
 _LOOK_S = 0.25

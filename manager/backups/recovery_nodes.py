@@ -18,11 +18,11 @@ from common.model.task import Task, TaskSpec
 from common.model.volume import CopyState
 from manager.ca import revocation
 from manager.deployments import contents
+from manager.queries.nodes import name_of
 from manager.specs import constraint, defaults, extensions, revisions
 from manager.specs.task_dirty import constraints
 from manager.store.view import Tx, View
 from manager.volume_rules import records, sharing, users
-from manager.volume_rules.nodes import name_of
 
 _KEYS = ("node.id", "node.hostname", "node.ip")
 _NAMING = re.compile(r"(\s*(node\.\w+)\s*(==|!=|\s(?:not)?in\s*\())([^)]*)(\)?\s*)", re.IGNORECASE)

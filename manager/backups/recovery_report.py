@@ -16,12 +16,12 @@ from common.model.volume import is_path
 from common.verdict import State
 from manager.backups.recovery_volumes import listed, missing
 from manager.backups.repository import needed_plan
+from manager.queries import nodes
 from manager.routes.listing import all_routes
 from manager.store.store import Store, View
 from manager.verdicts import progress
 from manager.verdicts.judge import Found, Judge, Routes
 from manager.verdicts.setbacks import Setbacks
-from manager.volume_rules import nodes
 
 START_LIMIT = dt.timedelta(minutes=10)  # as long as `stack deploy` waits
 

@@ -33,10 +33,12 @@ from manager.backups import coverage, layer_data, losses, results, retention, sc
 from manager.backups.coverage import Target
 from manager.backups.repository import VERIFIED_BACKUPS, RemoteRepository, TaskFailed
 from manager.local_volumes.prepared import Progress
+from manager.queries import nodes
 from manager.specs import extensions
 from manager.specs.node_release import REPOSITORY_BACKUPS, check_release
 from manager.store.store import Store, Tx, View
-from manager.volume_rules import nodes, users
+from manager.volume_rules import users
+from manager.volume_rules.nodes import names_of
 
 log = logging.getLogger(__name__)
 
@@ -349,7 +351,7 @@ class Steps:
                 raise Conflict(which + now.obstacle)
         node = view.get(Node, node_id)
         if node is None or not nodes.is_ready(view, node_id):
-            home = nodes.names_of(filter(None, [group[0].record.on(node_id)]))
+            home = names_of(filter(None, [group[0].record.on(node_id)]))
             raise Conflict(f"its node {home} was not ready")
         check_release(node, REPOSITORY_BACKUPS)
         return node

@@ -31,13 +31,13 @@ from common.model.task import (
 from common.model.task_template import context, expand_source
 from common.releases import is_older
 from common.volumes import databases
+from manager.queries.nodes import fits, name_of, obstacle, was_on_node
 from manager.specs import defaults, local_volumes, sight
 from manager.specs.lookup import not_found
 from manager.specs.node_release import check_managers, check_release
 from manager.specs.stacks import of_stack
 from manager.store.view import View
 from manager.volume_rules import homes, records
-from manager.volume_rules.nodes import fits, name_of, obstacle, was_on_node
 
 RUNS = "0.4.0"  # first release whose managers remove runs, and whose nodes wait for their clients
 _NAME_MAX = 63

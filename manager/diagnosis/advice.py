@@ -8,9 +8,9 @@ from common.model.node import Node
 from common.model.remedy import OR, Words, command, joined, program
 from common.model.service import Service
 from common.reasons import Reason
+from manager.queries.nodes import name_of
 from manager.specs import defaults, extensions
 from manager.specs.local_volumes import has_local_data
-from manager.volume_rules.nodes import name_of
 
 NAMES_MAX = 3  # maximum number of names in a list; the others are counted
 

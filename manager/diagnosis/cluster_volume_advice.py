@@ -5,9 +5,9 @@ from common.model.task import Task
 from common.model.volume import ClusterVolume
 from manager.diagnosis.advice import Advice, all_of, fewer, listed
 from manager.diagnosis.survey import Case
+from manager.queries.nodes import name_of
 from manager.scheduler import volume_set
 from manager.specs.cluster_volumes import GROUP, holds, mounts
-from manager.volume_rules.nodes import name_of
 
 
 def unusable(case: Case) -> Advice:

@@ -12,11 +12,11 @@ from common.model.service import Service
 from common.model.task import Task
 from common.node_labels import Slip, slips
 from manager.diagnosis.advice import NAMES_MAX, Advice, listed, update
+from manager.queries.nodes import name_of, to_type
 from manager.specs import constraint
 from manager.specs.constraint import NODE_LABEL
 from manager.specs.task_dirty import constraints
 from manager.store.view import View
-from manager.volume_rules.nodes import name_of, to_type
 
 _WORDS = re.compile(r"[^\s<>=~!(),]+")
 _TRIED_MAX = 20  # maximum number of nodes for which labels are tried

@@ -15,6 +15,7 @@ from manager.diagnosis.advice import Advice, all_of, fewer, listed, start, updat
 from manager.diagnosis.survey import Case, Refusal, Survey
 from manager.orchestrator.reconcile_state import key_of
 from manager.orchestrator.update import is_under_way, starts_first
+from manager.queries.nodes import fits, name_of, obstacle, successor, to_type, unmet, was_on_node
 from manager.scheduler.filters import Filter, Need
 from manager.scheduler.task_demand import demand
 from manager.specs import extensions
@@ -22,15 +23,6 @@ from manager.specs.local_volumes import has_local_data
 from manager.specs.node_release import SHARED_IMAGES
 from manager.store.view import View
 from manager.volume_rules import homes
-from manager.volume_rules.nodes import (
-    fits,
-    name_of,
-    obstacle,
-    successor,
-    to_type,
-    unmet,
-    was_on_node,
-)
 
 GROUPS_MAX = 2  # advice is given for so many groups of nodes that lack the same
 

@@ -24,6 +24,7 @@ from common.model.task import ContainerSpec, Task, TaskState, TaskStatus
 from common.protocol.api_socket import DOCKER_SOCKETS, NODE_SOCKET
 from common.volumes import databases
 from manager.deployments.order import is_one_time
+from manager.queries.nodes import name_of
 from manager.scheduler.filters import Need, filters
 from manager.scheduler.nodeset import NodeSet, is_ready
 from manager.scheduler.task_demand import demand
@@ -31,7 +32,6 @@ from manager.specs import defaults, extensions, local_volumes, sight
 from manager.specs.stacks import of_stack
 from manager.store.view import View
 from manager.volume_rules import records
-from manager.volume_rules.nodes import name_of
 
 # For images with unknown names: MySQL, PostgreSQL, Redis, Elasticsearch, Memcached, MongoDB
 _DATABASE_PORTS = (3306, 5432, 6379, 9200, 11211, 27017)

@@ -35,13 +35,13 @@ from manager.orchestrator import dependencies
 from manager.orchestrator.global_services import takes_new
 from manager.orchestrator.reconcile_state import ServiceContext, TaskPlan, has_exited
 from manager.orchestrator.restart import may_restart
+from manager.queries.nodes import successor, to_type
 from manager.specs import unnamed_volumes
 from manager.specs.local_volumes import has_local_data
 from manager.specs.servers import is_server
 from manager.store.view import View
 from manager.verdicts import progress
 from manager.volume_rules import hazards, homes
-from manager.volume_rules.nodes import successor, to_type
 
 REASONS_MAX = 5  # maximum number of reasons shown for one problem
 CLOCKS_APART = dt.timedelta(seconds=5)  # tasks have the times of nodes, events those of the leader

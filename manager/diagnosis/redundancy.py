@@ -9,9 +9,9 @@ from common.model.task import Task, TaskState
 from manager.diagnosis.advice import Advice
 from manager.diagnosis.survey import Survey
 from manager.orchestrator import rebalance
+from manager.queries.nodes import name_of
 from manager.specs import extensions
 from manager.volume_rules import sharing
-from manager.volume_rules.nodes import name_of
 
 
 def too_few_managers(count: int, nodes: Sequence[Node]) -> tuple[str, Advice] | None:

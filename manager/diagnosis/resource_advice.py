@@ -6,9 +6,9 @@ from typing import NamedTuple
 
 from manager.diagnosis.advice import Advice, listed, update
 from manager.diagnosis.survey import Case, Refusal
+from manager.queries.nodes import name_of
 from manager.scheduler.nodeinfo import NodeInfo
 from manager.scheduler.task_demand import Amount, demand
-from manager.volume_rules.nodes import name_of
 
 _MIB = 1 << 20
 _CPU = 10**9

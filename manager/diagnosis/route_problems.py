@@ -16,12 +16,12 @@ from common.probes.http_probe import RESPONSE_S
 from common.waiting import at_most
 from manager.diagnosis.advice import listed, update
 from manager.diagnosis.problems import REASONS_MAX, Problem
+from manager.queries.nodes import name_of
 from manager.routes import proxy_service
 from manager.routes.listing import routes_of
 from manager.routes.status import RouteStatus, hanging_proxies, representatives, statuses, tried
 from manager.routes.traffic import Traffic
 from manager.store.view import View
-from manager.volume_rules.nodes import name_of
 
 RETRIES, RETRY_S = 2, 1.0  # a single response with an error is no outage
 TOTAL_S = 22.0  # other managers wait 30 seconds for the leader's answer

@@ -11,6 +11,7 @@ from common.model.service import Service
 from common.model.task import Task
 from common.model.volume import ClusterVolume
 from manager.diagnosis.advice import listed
+from manager.queries.nodes import name_of
 from manager.scheduler.filters import Filter, Need, filters
 from manager.scheduler.nodeinfo import NodeInfo
 from manager.scheduler.nodeset import NodeSet
@@ -18,7 +19,6 @@ from manager.scheduler.rebalance import moves
 from manager.specs.cluster_volumes import mounts
 from manager.specs.task_dirty import constraints
 from manager.store.view import View
-from manager.volume_rules.nodes import name_of
 
 # Only so many nodes are examined with all their tasks, because the console asks on the event loop.
 NODES_MAX = 100

@@ -32,13 +32,13 @@ from manager.orchestrator.reconcile_state import (
     node_is_down,
 )
 from manager.orchestrator.restart import has_given_up, stop_limit
+from manager.queries.nodes import name_of
 from manager.specs import extensions
 from manager.specs.backup_names import restore_name
 from manager.specs.local_volumes import has_local_data
 from manager.specs.servers import is_server
 from manager.specs.task_dirty import is_dirty
 from manager.store.view import View
-from manager.volume_rules.nodes import name_of
 
 CHAIN_MAX = 50  # maximum number of services through which dependencies are followed
 LONG_DELAY = dt.timedelta(seconds=30)  # a shorter restart delay is not worth a command

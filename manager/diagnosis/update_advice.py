@@ -12,9 +12,9 @@ from manager.diagnosis.survey import Survey
 from manager.orchestrator import dependencies
 from manager.orchestrator.reconcile_state import has_exited
 from manager.orchestrator.update import is_under_way
+from manager.queries.nodes import name_of
 from manager.specs.task_dirty import is_dirty
 from manager.store.view import View
-from manager.volume_rules.nodes import name_of
 
 
 def paused(survey: Survey, service: Service, tasks: Sequence[Task]) -> Advice:

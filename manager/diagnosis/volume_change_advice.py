@@ -3,8 +3,8 @@
 from common.model.node import Node, NodeState, Role
 from common.model.remedy import OR, Words, command
 from manager.local_volumes import changes
+from manager.queries.nodes import name_of, successor
 from manager.store.view import View
-from manager.volume_rules.nodes import name_of, successor
 
 
 def remedy_for_delay(view: View, change: changes.Change) -> Words:

@@ -13,6 +13,8 @@ from common.model.volume import VolumeCopy, is_path
 from common.protocol.local_volumes import LocalVolume
 from common.reasons import Reason
 from manager.diagnosis.advice import start, update
+from manager.queries import nodes
+from manager.queries.nodes import name_of, obstacle
 from manager.specs import constraint, extensions, local_volumes
 from manager.specs.backup_names import backup_name
 from manager.specs.backup_template import template_of
@@ -20,10 +22,10 @@ from manager.specs.local_volumes import Scope
 from manager.specs.task_dirty import constraints
 from manager.store.view import View
 from manager.volume_backups.backup_jobs import is_behind, job_of
-from manager.volume_rules import hazards, homes, nodes, records, sharing, users
+from manager.volume_rules import hazards, homes, records, sharing, users
 from manager.volume_rules.hazards import SHOWN_MAX, Finding
 from manager.volume_rules.homes import Location
-from manager.volume_rules.nodes import name_of, obstacle
+from manager.volume_rules.nodes import is_sent_away, reference
 from manager.volume_rules.old_copies import OldCopies
 
 
@@ -59,7 +61,7 @@ def waiting(view: View, service: Service, task: Task) -> Finding | None:
             return Finding(text, _choose(view, service, location, in_the_way), tuple(sizes))
     if len({location.node_id for location in known}) > 1:
         return Finding(text, _bring_together(view, service, known))
-    if known and is_path(known[0].volume) and nodes.is_sent_away(view, known[0].node_id, task):
+    if known and is_path(known[0].volume) and is_sent_away(view, known[0].node_id, task):
         return None  # a new constraint has sent it elsewhere
     if known and not obstacle(view, known[0].node_id, task.spec):
         # If the home lacks something else, `placement_advice.py` finds that.
@@ -95,7 +97,7 @@ def _choose(
     ways = [hazards.set_home(view, volume, id) for id in ids[:SHOWN_MAX]]
     use = "use the files of one node: " + joined(OR, ways) + OR if ways else ""
     if not location.doubt:
-        node = nodes.reference(view, in_the_way[0])
+        node = reference(view, in_the_way[0])
         return use + "delete them: " + command("volume", "rm", "--node", node, volume)
     use += joined("", (way + OR for way in _undoings(view, volume)))
     is_unseen = record.is_outdated and all(copy.generation < record.latest for copy in copies)

@@ -34,10 +34,10 @@ from manager.local_volumes.node_disks import NodeDisks
 from manager.local_volumes.prepared import Prepared, Progress
 from manager.local_volumes.startup import Startup
 from manager.orchestrator.dependencies import dependents
+from manager.queries.nodes import name_of
 from manager.specs.servers import is_server
 from manager.store.store import Store, Tx, View
 from manager.verdicts.judge import Routes
-from manager.volume_rules.nodes import name_of
 
 log = logging.getLogger(__name__)
 

@@ -10,9 +10,9 @@ from common.model.service import Service
 from common.model.task import Task, TaskState
 from manager.orchestrator.reconcile_state import ServiceContext, TaskPlan
 from manager.orchestrator.restart import has_given_up
+from manager.queries.nodes import name_of
 from manager.specs.task_dirty import is_dirty
 from manager.store.view import View
-from manager.volume_rules.nodes import name_of
 
 
 def about_copies(

@@ -21,9 +21,9 @@ from manager.local_volumes.changes import PLACING, SETTING_ASIDE, Change, Move, 
 from manager.local_volumes.closing_notes import about_copies, removal
 from manager.local_volumes.node_disks import NodeDisks
 from manager.local_volumes.prepared import Prepared
+from manager.queries.nodes import name_of
 from manager.store.store import Store, Tx, View
 from manager.volume_rules import records
-from manager.volume_rules.nodes import name_of
 
 log = logging.getLogger(__name__)
 

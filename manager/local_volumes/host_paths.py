@@ -13,7 +13,7 @@ from common.model.project_mounts import RELEASE
 from common.protocol.local_volumes import FIND_PATHS, VolumeRequest
 from common.releases import is_older
 from manager.dispatcher.requests.volume_requests import VolumeRequests
-from manager.volume_rules.nodes import name_of
+from manager.queries.nodes import name_of
 
 ANSWER_S = 3.0  # for all nodes together; a user waits for the plan
 _AT_ONCE = 64  # leaves room for the requests of moves and backups

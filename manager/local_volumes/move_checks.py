@@ -16,6 +16,7 @@ from common.reasons import DEPENDENCIES, NO_SUITABLE_NODE, Reason
 from manager.dry_run.planner import Planner
 from manager.local_volumes import move_plan, stored_changes
 from manager.local_volumes.changes import Change, Move
+from manager.queries.nodes import name_of, to_type, unmet
 from manager.specs.local_volumes import (
     NamedVolume,
     Scope,
@@ -26,7 +27,6 @@ from manager.specs.local_volumes import (
 )
 from manager.store.view import Tx, View
 from manager.volume_rules import homes, records, users
-from manager.volume_rules.nodes import name_of, to_type, unmet
 
 
 async def check_place(

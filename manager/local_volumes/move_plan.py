@@ -24,12 +24,12 @@ from common.model.volume import CopyState
 from manager.local_volumes.changes import Change
 from manager.local_volumes.own_jobs import is_backup_job
 from manager.orchestrator.reconcile_state import has_exited
+from manager.queries.nodes import name_of, removal_of
 from manager.specs import constraint, local_volumes, revisions
 from manager.specs.local_volumes import NamedVolume, Scope, slot_with
 from manager.specs.task_dirty import constraints, is_dirty
 from manager.store.view import Tx, View
 from manager.volume_rules import changes, earlier_homes, homes, records, sharing, users
-from manager.volume_rules.nodes import name_of, removal_of
 from manager.volume_rules.sharing import Sharing
 
 # A paused rollback is no obstacle: it has no way back, and may be failing because of the files.

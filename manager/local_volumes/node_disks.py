@@ -13,7 +13,7 @@ from common.protocol.local_volumes import (
     VolumeRequest,
 )
 from manager.dispatcher.requests.volume_requests import VolumeRequests
-from manager.volume_rules.nodes import name_of
+from manager.queries.nodes import name_of
 
 NAMES_MAX = 20  # number of names that are tried for an old copy: NAME, NAME-2, NAME-3 …
 

@@ -9,8 +9,8 @@ from common.model.node import Node
 from common.model.service import Service
 from common.verdict import State
 from manager.local_volumes.changes import Change
+from manager.queries.nodes import name_of
 from manager.specs.local_volumes import slot_with
-from manager.volume_rules.nodes import name_of
 
 
 class Progress(Model, frozen=True, kw_only=True):

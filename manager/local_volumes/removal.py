@@ -17,10 +17,10 @@ from manager.api.nodes import find_node
 from manager.local_volumes import copies, sizes
 from manager.local_volumes.copies import ShownCopy
 from manager.local_volumes.node_volumes import Asks
+from manager.queries.nodes import removal_of
 from manager.specs.node_release import VOLUME_RECORDS, check_managers, check_release
 from manager.store.store import Store, Tx, View
 from manager.volume_rules import changes, records, users
-from manager.volume_rules.nodes import removal_of
 
 REPORT_S = 10.0  # how long the record may take to follow a removal
 

@@ -17,10 +17,11 @@ from manager.local_volumes import move_checks, move_plan, stored_changes
 from manager.local_volumes.changes import Return, no_other
 from manager.local_volumes.prepared import Prepared, Progress
 from manager.local_volumes.volume_moves import VolumeMoves
+from manager.queries.nodes import is_ready, name_of
 from manager.specs.node_release import LOCAL_VOLUMES, VOLUME_HOMES, check_managers, check_release
 from manager.store.store import Store, View
 from manager.volume_rules import records
-from manager.volume_rules.nodes import is_ready, name_of, reference
+from manager.volume_rules.nodes import reference
 from manager.volume_rules.old_copies import OldCopies
 
 

@@ -15,9 +15,10 @@ from manager.control.chunked import STEP
 from manager.local_volumes import copies
 from manager.local_volumes.copies import ShownCopy
 from manager.local_volumes.node_volumes import Asks
+from manager.queries import nodes
 from manager.store.store import Store, Tx, View
 from manager.store.watch import WatchLagged
-from manager.volume_rules import nodes, records, sharing, users
+from manager.volume_rules import records, sharing, users
 from manager.volume_rules.sharing import Sharing
 
 ANSWER_S = 15.0  # a node measures for up to 10 s, and a forwarded request may take 30 s

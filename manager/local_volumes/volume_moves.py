@@ -30,6 +30,7 @@ from manager.local_volumes.change_runner import ChangeRunner
 from manager.local_volumes.changes import Change, Move
 from manager.local_volumes.node_disks import NodeDisks
 from manager.local_volumes.prepared import Prepared, Progress
+from manager.queries.nodes import name_of
 from manager.specs import pull_credentials
 from manager.specs.node_release import EARLY_PULLS, LOCAL_VOLUMES, check_managers, check_release
 from manager.store import new_fields
@@ -37,7 +38,6 @@ from manager.store.store import Store, View
 from manager.verdicts.judge import Routes
 from manager.volume_rules import hazards, records
 from manager.volume_rules.earlier_homes import MOVED
-from manager.volume_rules.nodes import name_of
 from manager.volume_rules.users import is_active, stack_of
 
 # Maximum number of nodes that are asked at the same time whether they have a volume.

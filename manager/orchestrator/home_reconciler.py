@@ -17,10 +17,11 @@ from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.model.volume import VolumeRecord
 from manager.control.chunked import for_each_in_chunks
+from manager.queries import nodes
 from manager.specs import local_volumes
 from manager.store.store import Event, Tx, View
 from manager.store.watch import Kinds
-from manager.volume_rules import changes, earlier_homes, nodes, records, users
+from manager.volume_rules import changes, earlier_homes, records, users
 
 PER_PASS = 50
 

@@ -20,6 +20,7 @@ from manager.api.services import put_new
 from manager.local_volumes.changes import Restore
 from manager.local_volumes.prepared import Progress
 from manager.local_volumes.volume_moves import VolumeMoves
+from manager.queries import nodes
 from manager.restores import empty_restores
 from manager.restores.placement import is_mounted, nodes_for
 from manager.restores.request import Part, RestoreRequest
@@ -29,7 +30,7 @@ from manager.specs.backup_template import template_of
 from manager.store.store import Store, Tx, View
 from manager.volume_backups.backup_jobs import job_of
 from manager.volume_backups.backup_spec import VOLUMES, restore_job, volumes_of
-from manager.volume_rules import nodes, users
+from manager.volume_rules import users
 
 LOG_LINES = 10  # so many lines from the end of the job's log are shown
 LINE_MAX = 300  # number of bytes that are shown of each

@@ -23,6 +23,7 @@ from manager.local_volumes.changes import Restore, restored_name
 from manager.local_volumes.move_checks import stack_notes
 from manager.local_volumes.prepared import Prepared, Progress
 from manager.local_volumes.volume_moves import VolumeMoves
+from manager.queries.nodes import is_ready, name_of
 from manager.restores.from_job import JobSource, Logs
 from manager.restores.from_repository import RepositorySource
 from manager.restores.placement import check_nothing_stays, left_behind, mounted_notes
@@ -32,7 +33,6 @@ from manager.specs.node_release import PATH_RESTORES, check_managers, check_rele
 from manager.specs.unnamed_volumes import lost_database
 from manager.store.store import Store, View
 from manager.volume_rules import records
-from manager.volume_rules.nodes import is_ready, name_of
 from manager.volume_rules.users import is_active
 
 

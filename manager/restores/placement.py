@@ -13,6 +13,8 @@ from manager.backups import coverage
 from manager.local_volumes import move_plan
 from manager.local_volumes.move_checks import staying_notes
 from manager.local_volumes.prepared import Prepared
+from manager.queries import nodes
+from manager.queries.nodes import name_of, obstacle
 from manager.restores.request import RestoreRequest
 from manager.specs import local_volumes
 from manager.specs.backup_template import template_of
@@ -20,8 +22,7 @@ from manager.specs.local_volumes import NamedVolume, Scope
 from manager.specs.node_release import LOCAL_VOLUMES, VOLUME_HOMES, check_managers, check_release
 from manager.store.store import View
 from manager.volume_backups.backup_spec import driver_of
-from manager.volume_rules import homes, nodes, records
-from manager.volume_rules.nodes import name_of, obstacle
+from manager.volume_rules import homes, records
 
 
 def nodes_for(

@@ -8,6 +8,7 @@ from common.model.service import Service
 from common.model.task import Task, TaskSpec, TaskState
 from common.model.volume import VolumeRecord, is_path
 from common.reasons import NO_CAUSE, Cause, Reason
+from manager.queries.nodes import fits, obstacle, was_on_node
 from manager.scheduler.nodeinfo import NodeInfo, spec_key
 from manager.scheduler.nodeset import NodeSet, is_ready
 from manager.scheduler.placement import is_crowded_out, place
@@ -17,7 +18,7 @@ from manager.specs.task_dirty import constraints
 from manager.store.view import Tx, View
 from manager.volume_rules import changes, homes, records, sharing, users
 from manager.volume_rules.homes import Location
-from manager.volume_rules.nodes import fits, is_sent_away, obstacle, was_on_node
+from manager.volume_rules.nodes import is_sent_away
 
 SHARERS_MAX = 100  # of the services that are connected by volumes, only so many are considered
 

@@ -28,13 +28,13 @@ from manager.orchestrator.reconcile_state import (
     key_of,
     node_is_down,
 )
+from manager.queries.nodes import name_of, obstacle
 from manager.specs import defaults, extensions, revisions
 from manager.specs.servers import is_server
 from manager.specs.task_dirty import is_dirty
 from manager.store.view import View
 from manager.verdicts import crash_loops
 from manager.volume_rules import homes
-from manager.volume_rules.nodes import name_of, obstacle
 
 # A task without a health check has to run for so long, as in the docker command.
 STABLE = dt.timedelta(seconds=5)

@@ -8,9 +8,10 @@ from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskSpec, TaskState
 from common.model.volume import CopyState, VolumeCopy, VolumeRecord
+from manager.queries import nodes
 from manager.specs.local_volumes import HOME
 from manager.store.view import Tx, View
-from manager.volume_rules import homes, nodes, records, sharing, users
+from manager.volume_rules import homes, records, sharing, users
 from manager.volume_rules.homes import Location
 from manager.volume_rules.sharing import Sharing
 

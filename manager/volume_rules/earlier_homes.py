@@ -16,10 +16,11 @@ from common.model.task import Task, TaskState
 from common.model.volume import CopyState, VolumeCopy, VolumeHome, VolumeRecord
 from common.protocol.local_volumes import VolumeReport, is_reportable
 from common.releases import is_older
+from manager.queries import nodes
 from manager.specs import extensions, local_volumes
 from manager.specs.node_release import VOLUME_HOMES, VOLUME_RECORDS
 from manager.store.view import Tx, View
-from manager.volume_rules import nodes, users
+from manager.volume_rules import users
 
 MOVED = ".moved-to-"  # a move renames the old copy to NAME.moved-to-NODE
 

@@ -15,10 +15,11 @@ from common.model.remedy import OR, Remedy, Words, command, joined
 from common.model.service import Service
 from common.model.task import Task, TaskSpec, TaskState
 from common.model.volume import CopyState, VolumeCopy, VolumeRecord, is_path
+from manager.queries import nodes
 from manager.specs import defaults, local_volumes
 from manager.specs.local_volumes import ANYWHERE, HOME, PER_NODE, SHARED, Scope
 from manager.store.view import View
-from manager.volume_rules import earlier_homes, homes, nodes, records, sharing, users
+from manager.volume_rules import earlier_homes, homes, records, sharing, users
 from manager.volume_rules.nodes import names_of
 from manager.volume_rules.sharing import Sharing
 from manager.volume_rules.users import Rivalry

@@ -15,12 +15,14 @@ from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskSpec
 from common.model.volume import CopyState, VolumeCopy, VolumeRecord
+from manager.queries import nodes
+from manager.queries.nodes import obstacle
 from manager.specs import constraint, local_volumes
 from manager.specs.local_volumes import HOME, Scope
 from manager.specs.task_dirty import constraints
 from manager.store.view import View
-from manager.volume_rules import nodes, records, sharing, users
-from manager.volume_rules.nodes import names_of, obstacle
+from manager.volume_rules import records, sharing, users
+from manager.volume_rules.nodes import names_of
 from manager.volume_rules.sharing import Sharing
 
 

@@ -8,10 +8,11 @@ from common.model.service import Service
 from common.model.task import Task
 from common.model.volume import CopyState, VolumeCopy, VolumeHome, VolumeRecord, origin_of
 from common.releases import is_older
+from manager.queries import nodes
 from manager.specs import local_volumes
 from manager.specs.node_release import VOLUME_RECORDS
 from manager.store.view import Tx, View
-from manager.volume_rules import earlier_homes, nodes, users
+from manager.volume_rules import earlier_homes, users
 
 
 def are_stored(view: View) -> bool:

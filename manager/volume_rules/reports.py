@@ -8,9 +8,10 @@ from common.model.node import Node, NodeState
 from common.model.service import Service
 from common.model.volume import CopyState, VolumeCopy, VolumeRecord, origin_of
 from common.protocol.local_volumes import ReportedVolume, VolumeMark
+from manager.queries import nodes
 from manager.specs.local_volumes import PER_NODE
 from manager.store.view import Tx, View
-from manager.volume_rules import changes, nodes, records, sharing, users
+from manager.volume_rules import changes, records, sharing, users
 from manager.volume_rules.changes import AWAY, LEFT, OLD, USED
 from manager.volume_rules.sharing import Sharing
 
