@@ -1,8 +1,15 @@
-"""Keeps Python's garbage collector from searching modules and collected tests again and again."""
+"""Settings for all tests."""
 
 import gc
 
+import pytest
+
 from common.host.malloc import YOUNG_MAX, freeze
+
+# Show the values of a failed assertion also in the helper modules beside the tests.
+pytest.register_assert_rewrite(
+    "tests.compat", "tests.integration", "tests.kernel", "tests.sim", "tests.unit"
+)
 
 
 def pytest_configure() -> None:
@@ -10,4 +17,5 @@ def pytest_configure() -> None:
 
 
 def pytest_collection_finish() -> None:
+    """Keep the garbage collector from searching modules and collected tests again and again."""
     freeze()

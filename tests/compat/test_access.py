@@ -1,8 +1,6 @@
 """Uses certificates of `shoal access` with unmodified clients, from outside the cluster."""
 
 import json
-import os
-import subprocess
 import sys
 from pathlib import Path
 
@@ -12,12 +10,11 @@ from lab import images
 from lab.api import wait_until
 from lab.cluster import Cluster
 from lab.machine import Machine
-from tests.integration.test_main_job import TRAEFIK
+from tests.compat.certificate_holder import SHOAL, Holder, root
+from tests.support.paths import TRAEFIK
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(400)]
 
-SHOAL = [sys.executable, "-m", "cli.main"]
-ROOT = Path(__file__).parents[2]
 COMPOSE = {
     "version": "3.8",
     "services": {
@@ -42,48 +39,6 @@ client = docker.from_env(version="auto")
 client.api.headers.update({"X-Shoal-Caller": text for text in sys.argv[1:]})
 print(*sorted(one.name for one in client.services.list()))
 """
-
-
-class Holder:
-    """Somebody outside of the cluster who has a certificate."""
-
-    def __init__(self, lab: Cluster, home: Path, name: str, *flags: str) -> None:
-        self.lab, self.home, self.name = lab, home, name
-        self.told = root(lab, "access", "add", name, "--out", str(home / name), *flags)
-
-    def popen(self, *words: str, at: Machine | None = None) -> subprocess.Popen[bytes]:
-        env = {
-            "PATH": os.environ["PATH"],
-            "HOME": str(self.home),
-            "PYTHONPATH": str(ROOT),
-            "DOCKER_HOST": f"tcp://{(at or self.lab.machines[1]).ip}:2376",
-            "DOCKER_TLS_VERIFY": "1",
-            "DOCKER_CERT_PATH": str(self.home / self.name),
-        }
-        command = self.lab.switch.enter(words, self.home)
-        return subprocess.Popen(command, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
-
-    def run(self, *words: str, at: Machine | None = None) -> tuple[int, str]:
-        with self.popen(*words, at=at) as process:
-            text = process.communicate(timeout=180)[0].decode()
-        return process.returncode, text.strip()
-
-    def does(self, *words: str, at: Machine | None = None) -> str:
-        code, text = self.run(*words, at=at)
-        assert code == 0, text
-        return text
-
-    def fails(self, *words: str, at: Machine | None = None) -> str:
-        code, text = self.run(*words, at=at)
-        assert code != 0, text
-        return text
-
-
-def root(lab: Cluster, *words: str) -> str:
-    env = lab.machines[0].shell_environment()
-    done = subprocess.run([*SHOAL, *words], env=env, capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
 
 
 def listens(machine: Machine) -> bool:

@@ -1,6 +1,5 @@
 """Runs the unmodified docker command against a cluster of lab machines."""
 
-import contextlib
 import functools
 import json
 import re
@@ -15,7 +14,7 @@ import pytest
 from lab import images
 from lab.api import wait_until
 from lab.cluster import Cluster
-from lab.machine import Machine
+from tests.integration.machine_network import process_listening
 from tests.support import fake_csi
 from tests.support.docker_cli import Docker
 
@@ -535,24 +534,6 @@ def test_services_can_use_host_and_bridge_networks_of_nodes(
     for number in (1, 3):
         client = docker_on(number)
         wait_until(lambda: not client.run("network", "rm", "ranges").returncode, "unused", 20)  # noqa: B023
-
-
-@contextlib.contextmanager
-def process_listening(machine: Machine, port: int) -> Iterator[None]:
-    """Start a process outside of containers that listens at `port`, on all addresses."""
-    program = (
-        "import socket, sys; s = socket.create_server(('', int(sys.argv[1])));"
-        "print(flush=True); sys.stdin.read()"
-    )
-    command = machine.enter([sys.executable, "-c", program, str(port)])
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as listener:
-        assert listener.stdout is not None
-        assert listener.stdin is not None
-        listener.stdout.readline()
-        try:
-            yield
-        finally:
-            listener.stdin.close()
 
 
 def tasks(docker: Docker, service: str) -> list[list[str]]:

@@ -24,8 +24,9 @@ from lab.cluster import Cluster
 from lab.machine import Machine
 from tests.support.certificates import Authority
 from tests.support.docker_cli import Docker, newest
+from tests.support.paths import ROOT
 
-PAGE = Path(__file__).parents[2] / "docs/compatibility.md"
+PAGE = ROOT / "docs/compatibility.md"
 SECURE = "tcp://127.0.0.1:2376"
 
 pytestmark = [

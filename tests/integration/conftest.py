@@ -8,7 +8,8 @@ import os
 import re
 import shutil
 import traceback
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterable, Iterator
+from pathlib import Path
 
 import pytest
 
@@ -57,11 +58,11 @@ LONG = (
     "test_engine_backups.py",
 )
 # These start no lab, and most take a few seconds. They come last, so that all workers end together.
-SHORT = ("test_engine_", "test_oci_")
+SHORT = ("test_engine_*", "test_oci_*")
 # The machines of these files and directories see `tmp_path`, because the tests run programs from it
 # there. All others share files with their machines only through `cluster.directory`.
 SHARE_TMP_PATH = {
-    "migrate",
+    "migrate/*",
     "test_alerts.py",
     "test_api_socket.py",
     "test_changing_machines.py",
@@ -83,8 +84,15 @@ SHARE_TMP_PATH = {
 REFUSED = "(mounts of images need|cgroup_root needs) the built-in|runtime .* needs --userns=host"
 
 
+def is_listed(path: Path, patterns: Iterable[str]) -> bool:
+    """Return whether one of `patterns` matches the end of `path`."""
+    return any(map(path.match, patterns))
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    items.sort(key=lambda item: (item.path.name not in LONG, item.path.name.startswith(SHORT)))
+    paths = {item.path for item in items}
+    ranks = {path: (not is_listed(path, LONG), is_listed(path, SHORT)) for path in paths}
+    items.sort(key=lambda item: ranks[item.path])
 
 
 @pytest.hookimpl(wrapper=True)
@@ -155,7 +163,7 @@ def cluster(
     before = leaks.snapshot(prefix)
     cluster = Cluster(prefix, settings=getattr(request.module, "SETTINGS", None))
     cluster.down()
-    if SHARE_TMP_PATH.isdisjoint(request.path.parts[-2:]):
+    if not is_listed(request.path, SHARE_TMP_PATH):
         examples = request.config.rootpath / "examples"
         hide_from_machines(cluster, tmp_path_factory.getbasetemp(), examples)
     try:

@@ -8,7 +8,7 @@ import pytest
 
 from lab import images
 from lab.api import wait_until
-from tests.integration.test_volume_move import shoal
+from tests.integration.volume_commands import shoal
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(300)]
 

@@ -17,9 +17,9 @@ from lab.cluster import Cluster
 from lab.images import demo, web_name
 from lab.machine import Machine
 from lab.scenario import Scenario
-from tests.integration.test_main_job import TRAEFIK
 from tests.support.certificates import Authority
 from tests.support.docker_cli import CLIENTS, Docker
+from tests.support.paths import TRAEFIK
 from worker.agent.api_sockets import CONNECTIONS_MAX
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(300)]

@@ -8,7 +8,7 @@ import pytest
 from lab import images
 from lab.api import wait_until
 from lab.cluster import Cluster
-from tests.integration.test_backup import running_tasks, shoal
+from tests.integration.state_backup_commands import running_tasks, shoal
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(300)]
 

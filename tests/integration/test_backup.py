@@ -2,10 +2,7 @@
 
 import base64
 import io
-import subprocess
-import sys
 from pathlib import Path
-from typing import Any
 
 import pytest
 from msgspec.structs import replace
@@ -19,21 +16,11 @@ from lab.api import wait_until
 from lab.cluster import Cluster
 from lab.machine import Machine
 from manager.backup.restore import read_backup
+from tests.integration.state_backup_commands import running_tasks, shoal
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(180)]
 
 REPLICAS = 4
-
-
-def shoal(machine: Machine, *words: str, check: bool = True) -> subprocess.CompletedProcess[bytes]:
-    """Run `shoal` against the daemon of `machine`."""
-    command = [str(Path(sys.executable).parent / "shoal"), "--host", machine.host, *words]
-    return subprocess.run(command, capture_output=True, timeout=60, check=check)
-
-
-def running_tasks(machine: Machine) -> list[dict[str, Any]]:
-    tasks = machine.api.get("/tasks", filters={"service": ["web"], "desired-state": ["running"]})
-    return [task for task in tasks if task["Status"]["State"] == "running"]
 
 
 def container_start_times(machine: Machine) -> dict[str, str]:

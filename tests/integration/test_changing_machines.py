@@ -14,7 +14,7 @@ from common.disk import files
 from lab.api import wait_until
 from lab.cluster import Cluster
 from lab.machine import Machine
-from tests.integration.test_recovery import change_address
+from tests.integration.machine_network import change_address
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(300)]
 SETTINGS = {"hostname": ""}

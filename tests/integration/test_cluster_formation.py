@@ -43,28 +43,8 @@ from node.membership.local_state import Inactive
 from node.membership.recover_cluster import force_new_cluster, force_prospect
 from node.membership.serving.layer_route import ask
 from node.membership.swarm import WELCOME_S
+from tests.integration.manager_group import cluster, form_cluster, voters
 from tests.support.formation import Machine, machines, until
-
-
-def cluster(machine: Machine) -> Cluster:
-    return machine.store.view().find(Cluster)[0]
-
-
-def voters(machine: Machine) -> int:
-    member = machine.swarm.member
-    assert member is not None
-    assert member.manager is not None
-    return sum(not one.learner for one in member.manager.raft.status.members)
-
-
-async def form_cluster(made: list[Machine]) -> None:
-    """Make one cluster, in which all of `made` are managers. The first one creates it."""
-    await made[0].init()
-    token = cluster(made[0]).root_ca.join_token_manager
-    for number, machine in enumerate(made[1:], 2):
-        await machine.join(token, made[0])
-        assert voters(machine) == number  # the new manager votes as soon as `join` has returned
-    await until("all vote", lambda: all(voters(machine) == len(made) for machine in made))
 
 
 async def test_another_manager_leads_when_the_leader_is_lost(tmp_path: Path) -> None:

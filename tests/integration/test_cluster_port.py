@@ -14,7 +14,7 @@ from common.protocol import api_socket, manager_notice, usage_history
 from manager.ca import certificates, revocation
 from node.membership.addresses import copied_machine
 from node.membership.serving import image_holder
-from tests.integration.test_cluster_formation import cluster, form_cluster
+from tests.integration.manager_group import cluster, form_cluster
 from tests.support.format_examples import paths
 from tests.support.formation import Machine, machines, until
 

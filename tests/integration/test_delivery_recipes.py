@@ -18,8 +18,9 @@ from lab import images
 from lab.api import wait_until
 from lab.cluster import Cluster
 from lab.machine import Machine
-from tests.integration.test_pull_in_a_cluster import is_open
+from tests.integration.machine_network import is_open
 from tests.support import registry as registries
+from tests.support.paths import ROOT
 from tests.support.registry import TestImage, layer
 
 pytestmark = [
@@ -29,7 +30,6 @@ pytestmark = [
     pytest.mark.skipif(not shutil.which("git"), reason="needs git"),
 ]
 SETTINGS = {"insecure_registries": ["192.168.0.0/16"]}
-ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "examples"
 SHOAL = f'#!/bin/sh\nPYTHONPATH={ROOT} exec {sys.executable} -m cli.main "$@"\n'
 SHOP = """

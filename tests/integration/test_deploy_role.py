@@ -15,7 +15,7 @@ import pytest
 
 from lab import images
 from lab.cluster import Cluster
-from tests.compat.test_access import SHOAL, Holder, root
+from tests.compat.certificate_holder import SHOAL, Holder, root
 
 pytestmark = [
     pytest.mark.root,

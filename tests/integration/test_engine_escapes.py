@@ -11,6 +11,7 @@ import pytest
 from common.errors import Invalid, ShoalError
 from common.model.container import ContainerCreate, HostConfig
 from common.model.image import ImageConfig
+from tests.integration.host_mounts import mount_here
 from tests.support.fake_node import RUNTIME, EngineNode, busybox_root, engine_node
 from tests.support.inside import begin, inside
 from worker.engine.exec import ExecConfig
@@ -201,18 +202,6 @@ def shared(tmp_path: Path) -> Iterator[Path]:
     for path in (directory / "sub", directory):
         if os.path.ismount(path):
             sc.unmount(str(path), sc.MNT_DETACH)
-
-
-def mount_here(path: Path, propagation: int = 0) -> None:
-    """Create a mount.
-
-    `propagation`: MS_PRIVATE, or that of the directory above, which systemd makes shared.
-    """
-    tree = mounts.filesystem("tmpfs", (), 0)
-    sc.move_mount(tree, sc.AT_FDCWD, str(path))
-    if propagation:
-        sc.mount_propagation(tree, propagation)
-    os.close(tree)
 
 
 @pytest.mark.parametrize(("kind", "arrives"), [("", False), ("rprivate", False), ("rslave", True)])

@@ -8,7 +8,7 @@ import pytest
 
 from common.errors import ShoalError
 from common.model.container import ContainerCreate, HostConfig
-from tests.integration.test_engine_runtimes import OTHERS
+from tests.integration.runtime_checks import OTHERS
 from tests.support.fake_node import engine_node
 
 pytestmark = pytest.mark.root

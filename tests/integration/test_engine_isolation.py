@@ -14,6 +14,7 @@ from common.model.container import ContainerCreate, DeviceMapping, HostConfig
 from common.model.image import ImageConfig
 from common.model.mounts import Mount, TmpfsOptions, VolumeOptions
 from common.model.task import Ulimit
+from tests.integration.runtime_checks import check_sys_mount
 from tests.support.fake_node import RUNTIME, EngineNode, busybox_root, engine_node, own_words
 from tests.support.inside import begin, inside, path_through_descriptors, status
 from worker.engine.logs.logs import LogQuery
@@ -334,11 +335,7 @@ async def test_binds_and_volumes_are_mounted_in_a_container(
 
 
 async def test_the_sys_directory_of_the_machine_can_be_mounted(node: EngineNode) -> None:
-    """Monitoring programs need this: cAdvisor's documentation uses `--volume=/sys:/sys:ro`."""
-    script = "ls /sys/class/net; touch /sys/x 2>/dev/null || echo ro; ls /sys/firmware | wc -l"
-    text = await inside(node, script, HostConfig(binds=("/sys:/sys:ro",), network_mode="none"))
-    assert text.split()[-2:] == ["ro", "0"], "what is masked stays so"
-    assert set(os.listdir("/sys/class/net")) <= set(text.split())
+    await check_sys_mount(node)
 
 
 async def test_a_missing_source_and_a_bad_target_are_refused(node: EngineNode) -> None:

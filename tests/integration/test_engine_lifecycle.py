@@ -12,6 +12,7 @@ import pytest
 
 from common.errors import Conflict, Invalid, NotFound, ShoalError, Unavailable
 from common.model.container import ContainerCreate, HostConfig, RestartPolicy, Ulimit
+from tests.integration.runtime_checks import check_oom_report, output, run, sh
 from tests.support.fake_node import RUNTIME, EngineNode, engine_node, own_words
 from worker.engine.engine import Engine
 from worker.engine.freezer import Freezer
@@ -30,23 +31,6 @@ async def node(tmp_path: Path) -> AsyncIterator[EngineNode]:
 @pytest.fixture
 def engine(node: EngineNode) -> Engine:
     return node.engine
-
-
-def sh(script: str, **fields: object) -> ContainerCreate:
-    return ContainerCreate(image="busybox", cmd=("sh", "-c", script), **fields)  # type: ignore[arg-type]
-
-
-async def output(engine: Engine, ref: str) -> str:
-    return "".join([line.data.decode() async for line in engine.streams.logs(ref)])
-
-
-async def run(engine: Engine, script: str, **fields: object) -> tuple[int, str]:
-    """Run a container, and return its exit code and output."""
-    container_id = await engine.create(sh(script, **fields))
-    await engine.start(container_id)
-    async with asyncio.timeout(20):
-        code = await engine.wait(container_id)
-    return code, await output(engine, container_id)
 
 
 async def test_an_ended_container_has_its_exit_code_and_output(engine: Engine) -> None:
@@ -137,24 +121,7 @@ async def test_names_are_unique_and_freed(engine: Engine) -> None:
 
 
 async def test_a_process_killed_for_its_memory_is_reported(engine: Engine) -> None:
-    events = engine.events.subscribe(since_ns=1)
-    code, _ = await run(
-        engine, "tail -c 200m /dev/zero | tail", host_config=HostConfig(memory=16 << 20)
-    )
-    container = engine.list(all=True)[0]
-    assert container.oom_killed
-    assert code in (0, 137)
-    seen = []
-    async for event in events:
-        seen.append(event)
-        if event["Action"] == "die":
-            break
-    told = [e["Actor"]["Attributes"] for e in seen if e["Action"] == "oom"]
-    assert told
-    assert told[0]["process"] == "tail"
-    if code:
-        name, pid = told[-1]["process"], told[-1]["pid"]
-        assert container.error == f"out of memory: process {name} (pid {pid}) was killed"
+    await check_oom_report(engine)
 
 
 async def test_a_container_with_auto_remove_is_removed_when_it_ends(engine: Engine) -> None:

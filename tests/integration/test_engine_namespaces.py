@@ -11,9 +11,9 @@ import pytest
 from common.errors import Conflict, Invalid, ShoalError
 from common.fd_ready import ready
 from common.model.container import ContainerCreate, DeviceMapping, HostConfig
+from tests.integration.runtime_checks import check_shared_shm
 from tests.support.fake_node import EngineNode, engine_node
 from tests.support.inside import begin, inside
-from worker.engine.exec import ExecConfig
 from worker.runtime import cgroups
 from worker.runtime import syscalls as sc
 
@@ -77,21 +77,7 @@ async def test_a_container_can_share_namespaces_of_another_container(node: Engin
 
 
 async def test_containers_can_share_dev_shm(node: EngineNode) -> None:
-    """A link in the place of /dev/shm leads to no file of the machine."""
-    host = HostConfig(ipc_mode="shareable", cap_add=("SYS_ADMIN",))
-    donor = await begin(node, "echo hello > /dev/shm/word; read x", host, open_stdin=True)
-    shared = HostConfig(ipc_mode=f"container:{donor}")
-    text = await inside(node, "cat /dev/shm/word; echo back > /dev/shm/answer", shared)
-    assert text == "hello\n"
-    script = "cat /dev/shm/answer; umount /dev/shm && rm -r /dev/shm && ln -s /etc /dev/shm"
-    exec_id = node.engine.execs.create(
-        node.engine.find(donor), ExecConfig(cmd=("sh", "-c", script))
-    )
-    await node.engine.execs.start(exec_id, detach=True)
-    async with asyncio.timeout(10):
-        await node.engine.execs.wait(exec_id)
-    assert node.engine.execs.inspect(exec_id)["ExitCode"] == 0
-    assert "app:x:1000" in await inside(node, "cat /dev/shm/passwd", shared)
+    await check_shared_shm(node)
 
 
 async def test_namespaces_of_private_or_ended_containers_are_not_shared(node: EngineNode) -> None:

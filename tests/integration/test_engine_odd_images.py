@@ -8,8 +8,8 @@ import pytest
 
 from common.model.container import ContainerCreate, HostConfig
 from common.model.mounts import Mount
-from tests.integration.test_engine_secrets import printed
-from tests.kernel.images.test_unpack_layers import LIMIT, directory, member, tar
+from tests.integration.secrets_node import printed
+from tests.kernel.images.archives import LIMIT, directory, member, tar
 from tests.support.fake_node import engine_node
 from worker.images.store.image import details
 from worker.images.tar.unpack import unpack

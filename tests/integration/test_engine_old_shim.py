@@ -14,7 +14,7 @@ from common.model.container import ContainerCreate, HostConfig
 from common.model.task import HealthConfig
 from common.releases import FIRST
 from lab import release
-from tests.integration.test_engine_renewal import code_of
+from tests.integration.shim_program import code_of
 from tests.support import old_release
 from tests.support.fake_node import EngineNode, engine_node
 from tests.support.inside import begin, inside

@@ -10,6 +10,7 @@ import pytest
 
 from common.model.container import ContainerCreate, HostConfig, LogConfig
 from lab import release
+from tests.integration.shim_program import code_of
 from tests.support import old_release
 from tests.support.fake_node import EngineNode, engine_node
 from tests.support.inside import begin, inside
@@ -43,11 +44,6 @@ async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
             yield node
         finally:
             await context.__aexit__(None, None, None)
-
-
-def code_of(node: EngineNode) -> str:
-    """Return the path of the program that the shim's process has executed last."""
-    return Path(f"/proc/{node.engine.shim_pid}/cmdline").read_text().split("\0")[3]
 
 
 async def restart(node: EngineNode) -> str:

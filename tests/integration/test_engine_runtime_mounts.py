@@ -8,8 +8,8 @@ import pytest
 
 from common.model.container import HostConfig
 from common.model.mounts import Mount
-from tests.integration.test_engine_escapes import mount_here
-from tests.integration.test_engine_runtimes import OTHERS
+from tests.integration.host_mounts import mount_here
+from tests.integration.runtime_checks import OTHERS
 from tests.support.fake_node import busybox_root, engine_node
 from tests.support.inside import begin, inside
 from worker.engine.logs.logs import LogQuery

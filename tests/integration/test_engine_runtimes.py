@@ -16,7 +16,12 @@ from common.errors import Invalid, NotSupported, ShoalError
 from common.fd_ready import ready
 from common.model.container import ContainerCreate, DeviceMapping, HostConfig
 from common.model.task import Ulimit
-from tests.integration import test_engine_isolation, test_engine_lifecycle, test_engine_namespaces
+from tests.integration.runtime_checks import (
+    OTHERS,
+    check_oom_report,
+    check_shared_shm,
+    check_sys_mount,
+)
 from tests.support import fake_node
 from tests.support.fake_node import EngineNode, abandon, engine_node
 from tests.support.inside import begin, inside, is_expected_exit_code, status
@@ -25,12 +30,6 @@ from worker.engine.config.runtimes import Runtimes
 from worker.runtime import syscalls as sc
 
 pytestmark = pytest.mark.root
-OTHERS = [
-    pytest.param(
-        name, marks=pytest.mark.skipif(not shutil.which(name), reason=f"{name} is not installed")
-    )
-    for name in ("crun", "runc")
-]
 
 
 @pytest.fixture
@@ -262,11 +261,9 @@ async def test_the_init_process_works_with_crun(node: EngineNode) -> None:
 @pytest.mark.parametrize(
     "test",
     [
-        test_engine_isolation.test_the_sys_directory_of_the_machine_can_be_mounted,
-        test_engine_namespaces.test_containers_can_share_dev_shm,
-        lambda node: test_engine_lifecycle.test_a_process_killed_for_its_memory_is_reported(
-            node.engine
-        ),
+        check_sys_mount,
+        check_shared_shm,
+        lambda node: check_oom_report(node.engine),
     ],
     ids=["sys", "shm", "oom"],
 )

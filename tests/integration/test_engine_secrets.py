@@ -2,19 +2,19 @@
 
 import contextlib
 import os
-from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
 
 from common.errors import Conflict
 from common.model.container import ContainerCreate
-from tests.integration.test_engine_userns import RemappedNode
+from tests.integration.secrets_node import KEY, node, printed
 from tests.support.fake_node import EngineNode
 from worker.engine.model.container import InMemoryFile
 
+__all__ = ["node"]
+
 pytestmark = pytest.mark.root
-KEY = InMemoryFile("/run/secrets/key", 1000, 2000, 0o440)
 CONFIG = InMemoryFile("/etc/app.conf")
 LOOK = (
     "cat /run/secrets/key /etc/app.conf; stat -c '%u %g %a' /run/secrets/key;"
@@ -22,26 +22,9 @@ LOOK = (
 )
 
 
-@pytest.fixture(params=[EngineNode, RemappedNode], ids=["plain", "remapped"])
-async def node(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[EngineNode]:
-    node: EngineNode = request.param(tmp_path)
-    await node.engine.open()
-    try:
-        yield node
-    finally:
-        await node.close()
-    assert not (node.config.run_dir / "files").exists(), "the tmpfs goes with the last file"
-
-
 async def create(node: EngineNode, script: str = LOOK) -> str:
     body = ContainerCreate(image="busybox", cmd=("sh", "-c", script))
     return await node.engine.create(body, files=(KEY, CONFIG), owner="task")
-
-
-async def printed(node: EngineNode, ref: str) -> str:
-    await node.engine.start(ref)
-    await node.engine.wait(ref)
-    return "".join([line.data.decode() async for line in node.engine.streams.logs(ref)])
 
 
 def holders(directory: Path, data: bytes) -> set[str]:

@@ -10,14 +10,16 @@ import pytest
 from common.errors import Invalid
 from common.model.container import ContainerCreate, HostConfig
 from lab.api import wait_until
-from tests.integration.test_engine_secrets import KEY, node, printed  # noqa: F401
+from tests.integration.secrets_node import KEY, node, printed
 from tests.support.fake_node import EngineNode
 from worker.engine import trial_start
+
+__all__ = ["node"]
 
 pytestmark = pytest.mark.root
 
 
-async def test_a_trial_runs_nothing_and_changes_nothing(node: EngineNode, tmp_path: Path) -> None:  # noqa: F811
+async def test_a_trial_runs_nothing_and_changes_nothing(node: EngineNode, tmp_path: Path) -> None:
     """Each kind of `node` uses runc, too, if it can."""
     is_plain = type(node) is EngineNode
     for runtime in ("", "runc") if is_plain and shutil.which("runc") else ("",):
@@ -38,7 +40,7 @@ async def test_a_trial_runs_nothing_and_changes_nothing(node: EngineNode, tmp_pa
             await node.engine.try_start(await node.engine.create(wrong, owner="task"))
 
 
-async def test_a_trial_that_fails_itself_refuses_nothing(node: EngineNode, caplog) -> None:  # noqa: F811
+async def test_a_trial_that_fails_itself_refuses_nothing(node: EngineNode, caplog) -> None:
     shim = node.engine._shim
     await trial_start.try_process(shim, {"process": "not an object"}, [])
     assert "cannot try the start of a container" in caplog.text
@@ -47,7 +49,7 @@ async def test_a_trial_that_fails_itself_refuses_nothing(node: EngineNode, caplo
     await asyncio.to_thread(wait_until, lambda: not children.read_text(), "it is reaped", 30)  # noqa: TID251
 
 
-async def test_a_trial_creates_no_file_for_a_secret_in_a_bind(node, tmp_path: Path) -> None:  # noqa: F811
+async def test_a_trial_creates_no_file_for_a_secret_in_a_bind(node, tmp_path: Path) -> None:
     (tmp_path / "live").mkdir()
     host = HostConfig(binds=(f"{tmp_path}/live:/run/secrets",))
     body = ContainerCreate(image="busybox", cmd=("true",), host_config=host)

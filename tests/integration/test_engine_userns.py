@@ -11,22 +11,12 @@ import pytest
 
 from common.errors import Invalid, ShoalError
 from common.model.container import ContainerCreate, HostConfig
+from tests.integration.remapped_node import COUNT, FIRST, RemappedNode
 from tests.support.fake_node import EngineNode
 from tests.support.inside import begin, inside, status
-from worker.engine.config import userns_remap
-from worker.engine.engine import Engine
 from worker.engine.logs.logs import LogQuery
 
 pytestmark = pytest.mark.root
-FIRST, COUNT = 200_000, 65_536
-
-
-class RemappedNode(EngineNode):
-    def _new(self) -> Engine:
-        engine = super()._new()
-        ids = ((0, FIRST, COUNT),)
-        engine._creation._users = engine._bundles._users = userns_remap.UsernsMap(ids, ids)
-        return engine
 
 
 @pytest.fixture

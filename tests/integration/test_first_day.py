@@ -10,7 +10,6 @@ import shlex
 import ssl
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
@@ -18,11 +17,12 @@ from lab import images, routes
 from lab.api import wait_until
 from lab.pebble import Pebble
 from tests.support import stock_images
+from tests.support.paths import ROOT
 from tests.support.ssh_lab import Laptop, rent, small_package
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
 
-GUIDE = (Path(__file__).parents[2] / "docs/guides/first-day.md").read_text()
+GUIDE = (ROOT / "docs/guides/first-day.md").read_text()
 HOST = "app.shop.test"
 FIREWALLS = {
     "m1": ("/etc/iptables/rules.v4", stock_images.REJECTING),

@@ -5,7 +5,6 @@ The tests share one cluster. The last test removes its services.
 
 import json
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -21,6 +20,7 @@ from lab.cluster import Cluster
 from lab.machine import Machine
 from lab.scenario import CLIENT, PORT, REPLICAS, SERVICE, Answers, Scenario, answers_per_replica
 from tests.support.certificates import Authority
+from tests.support.paths import TRAEFIK
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(300)]
 
@@ -140,9 +140,6 @@ backend web
     http-reuse never
     server-template web 20 tasks.web:80 resolvers shoal init-addr none
 """
-
-
-TRAEFIK = shutil.which("traefik", path=f"{Path(sys.executable).parent}:{os.environ['PATH']}")
 
 
 def haproxy(host: Machine, directory: Path) -> list[str]:

@@ -3,7 +3,6 @@
 `make migrate-test` has the longer runs: examples/shop, kills at each step, and the routing mesh.
 """
 
-import json
 from pathlib import Path
 
 import pytest
@@ -11,28 +10,11 @@ import pytest
 from lab import images
 from lab.api import wait_until
 from lab.cluster import Cluster
+from tests.migrate.swarm_stack import STACK
 from tests.support.beside_docker import Both, Requests
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
 
-# Notes each start with its secret, and if another one has the volume. It is slow to stop.
-DB = (
-    "cd /data; trap 'sleep 1; rmdir lock; exit' TERM; mkdir lock || echo twice >>starts; "
-    "echo $$(cat /run/secrets/pw) >>starts; sleep 9999 & wait"
-)
-STACK = f"""
-version: "3.9"
-services:
-  db:
-    image: web:1
-    entrypoint: [sh, -c, {json.dumps(DB)}]
-    healthcheck: {{disable: true}}
-    volumes: ["data:/data"]
-    secrets: [pw]
-    deploy: {{endpoint_mode: dnsrr, placement: {{constraints: [node.labels.disk==ssd]}}}}
-volumes: {{data: }}
-secrets: {{pw: {{external: true}}}}
-"""
 PROJECT = """
 services:
   web:

@@ -13,6 +13,7 @@ import yaml
 from common.protocol.usage_history import LENGTH
 from lab import images
 from lab.api import wait_until
+from tests.support.paths import ROOT
 
 pytestmark = [
     pytest.mark.root,
@@ -20,7 +21,6 @@ pytestmark = [
 ]
 
 SETTINGS = {"metrics_addr": "0.0.0.0:9323"}
-ROOT = Path(__file__).parents[2]
 MONITORING = ROOT / "docs/monitoring"
 
 

@@ -3,78 +3,25 @@
 import datetime as dt
 import json
 import os
-import select
 import shutil
 import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.support.fake_node import busybox_root
+from tests.integration.oci_tool import PARENT, SILENT, Tool, tool, wait_for_exit
 from tests.support.inside import path_through_descriptors
 from worker.runtime import cgroups
-from worker.runtime.oci import bundle, commands
+from worker.runtime.oci import commands
 from worker.runtime.oci.containers import Containers
 
+__all__ = ["tool"]
+
 pytestmark = pytest.mark.root
-PARENT = f"shoal-oci-{os.getpid()}"
-
-
-# `create` must not get pipes: the created container would keep them open, and the test would wait.
-SILENT: dict[str, Any] = {
-    "stdin": subprocess.DEVNULL, "stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL,
-    "capture_output": False,
-}  # fmt: skip
-
-
-class Tool:
-    """Runs `shoal-runtime` with its own root directory and bundles."""
-
-    def __init__(self, base: Path) -> None:
-        self.base, self.root = base, base / "root"
-        self.pids: list[int] = []
-        self.prefix: tuple[str, ...] = ()  # a program that runs shoal-runtime
-
-    def bundle(self, name: str, script: str, **changes: Any) -> Path:
-        directory = self.base / name
-        directory.mkdir()
-        busybox_root(directory / "rootfs")
-        config = bundle.template()
-        config["process"]["args"] = ["sh", "-c", script]
-        config["linux"]["cgroupsPath"] = f"/{PARENT}/{name}"
-        for path, value in changes.items():
-            place: Any = config
-            *steps, last = path.split("__")
-            for step in steps:
-                place = place[step]
-            place[last] = value
-        (directory / "config.json").write_text(json.dumps(config))
-        return directory
-
-    def __call__(self, *words: object, **options: Any) -> "subprocess.CompletedProcess[str]":
-        command = [sys.executable, "-I", "-S", commands.__file__, "--root", self.root, *words]
-        return subprocess.run(
-            [*self.prefix, *map(str, command)],
-            **{"capture_output": True, **options}, text=True, timeout=30, check=False,
-        )  # fmt: skip
-
-    def state(self, name: str) -> dict[str, Any]:
-        state: dict[str, Any] = json.loads(self("state", name).stdout)
-        return state
-
-
-@pytest.fixture
-def tool(tmp_path: Path) -> Iterator[Tool]:
-    tool = Tool(tmp_path)
-    yield tool
-    for row in json.loads(tool("list", "-f", "json").stdout):
-        tool("delete", "--force", row["id"])
-    assert not os.path.exists(f"{cgroups.ROOT}/memory/{PARENT}")
 
 
 def test_run_returns_the_output_and_exit_code(tool: Tool) -> None:
@@ -128,7 +75,7 @@ def test_a_container_can_be_created_started_paused_and_deleted(tool: Tool) -> No
     assert str(shown["pid"]) in tool("ps", "--format", "table", "two").stdout
     assert "stop it, or use --force" in tool("delete", "two").stderr
     assert tool("kill", "two", "TERM").returncode == 0
-    _ended(pidfd)
+    wait_for_exit(pidfd)
     assert tool.state("two")["status"] == "stopped"
     assert "container not running" in tool("kill", "two", "KILL").stderr
     assert tool("delete", "two").returncode == 0
@@ -150,11 +97,6 @@ def test_errors_name_the_missing_container_or_signal(
     done = tool(*words)
     assert done.returncode == 1
     assert done.stderr.startswith(f"shoal-runtime: {text}")
-
-
-def _ended(pidfd: int) -> None:
-    assert select.select([pidfd], [], [], 10)[0]
-    os.close(pidfd)
 
 
 def test_update_changes_the_limits_of_a_container(tool: Tool) -> None:
@@ -506,4 +448,4 @@ def test_a_paused_container_can_be_killed(tool: Tool, flags: tuple[str, ...]) ->
     assert tool("pause", "one").returncode == 0
     assert tool("kill", *flags, "one", "KILL").returncode == 0
     assert tool.state("one")["status"] != "paused"
-    _ended(pidfd)
+    wait_for_exit(pidfd)

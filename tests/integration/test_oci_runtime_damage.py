@@ -5,13 +5,15 @@ import os
 
 import pytest
 
-from tests.integration.test_oci_runtime import SILENT, _ended, tool  # noqa: F401 - a fixture
+from tests.integration.oci_tool import SILENT, tool, wait_for_exit
+
+__all__ = ["tool"]
 
 pytestmark = pytest.mark.root
 
 
 @pytest.mark.parametrize("damaged", ["", '{"id": "on'])
-def test_a_container_with_a_damaged_state_file_can_be_stopped(tool, damaged):  # noqa: F811
+def test_a_container_with_a_damaged_state_file_can_be_stopped(tool, damaged):
     directory = tool.bundle("one", "sleep 100")
     assert tool("create", "-b", directory, "one", **SILENT).returncode == 0
     assert tool("start", "one").returncode == 0
@@ -21,6 +23,6 @@ def test_a_container_with_a_damaged_state_file_can_be_stopped(tool, damaged):  #
     assert [row["id"] for row in json.loads(tool("list", "-f", "json").stdout)] == ["one"]
     pidfd = os.pidfd_open(pid)
     assert tool("kill", "one", "KILL").returncode == 0
-    _ended(pidfd)
+    wait_for_exit(pidfd)
     assert tool.state("one")["status"] == "stopped"
     assert tool("delete", "one").returncode == 0

@@ -2,12 +2,14 @@
 
 import pytest
 
-from tests.integration.test_oci_runtime import PARENT, SILENT, tool  # noqa: F401
+from tests.integration.oci_tool import PARENT, SILENT, tool
+
+__all__ = ["tool"]
 
 pytestmark = pytest.mark.root
 
 
-def test_processes_in_the_cgroup_of_a_new_container_survive(tool):  # noqa: F811
+def test_processes_in_the_cgroup_of_a_new_container_survive(tool):
     first = tool.bundle("one", "sleep 100")
     assert tool("create", "-b", first, "one", **SILENT).returncode == 0
     assert tool("start", "one").returncode == 0
@@ -19,7 +21,7 @@ def test_processes_in_the_cgroup_of_a_new_container_survive(tool):  # noqa: F811
         assert error in done.stderr
 
 
-def test_exec_does_not_wait_for_a_paused_container(tool):  # noqa: F811
+def test_exec_does_not_wait_for_a_paused_container(tool):
     directory = tool.bundle("one", "sleep 100")
     assert tool("create", "-b", directory, "one", **SILENT).returncode == 0
     assert tool("start", "one").returncode == 0

@@ -2,15 +2,17 @@
 
 import pytest
 
-from tests.integration.test_oci_runtime import tool  # noqa: F401 - a fixture
+from tests.integration.oci_tool import tool
 from worker.runtime.oci import bundle
+
+__all__ = ["tool"]
 
 pytestmark = pytest.mark.root
 NAMES = ["CAP_KILL", "CAP_NET_RAW"]
 
 
 @pytest.mark.parametrize(("inheritable", "found"), [([], 0), (NAMES, 1 << 5 | 1 << 13)])
-def test_only_inheritable_capabilities_become_ambient(tool, inheritable, found):  # noqa: F811
+def test_only_inheritable_capabilities_become_ambient(tool, inheritable, found):
     kinds = dict.fromkeys(("bounding", "effective", "permitted", "ambient"), NAMES)
     directory = tool.bundle(
         "one",
@@ -23,13 +25,13 @@ def test_only_inheritable_capabilities_become_ambient(tool, inheritable, found):
     assert [int(line.split()[1], 16) for line in done.stdout.splitlines()] == [found, found]
 
 
-def test_a_bundle_can_have_a_fifo_among_its_devices(tool):  # noqa: F811
+def test_a_bundle_can_have_a_fifo_among_its_devices(tool):
     device = {"path": "/dev/pipe", "type": "p", "fileMode": 0o600}
     directory = tool.bundle("one", "test -p /dev/pipe", linux__devices=[device])
     assert tool("run", "-b", directory, "one").returncode == 0
 
 
-def test_a_bundle_can_mount_a_writable_overlay(tool):  # noqa: F811
+def test_a_bundle_can_mount_a_writable_overlay(tool):
     """Podman asks for one with `--volume /directory:/path:O`."""
     for name in ("lower", "upper", "work"):
         (tool.base / name).mkdir()

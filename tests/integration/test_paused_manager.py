@@ -12,7 +12,7 @@ from common.model.node import Role
 from common.model.secret import Config, ConfigSpec
 from manager.raft import durable_files
 from node.membership import paused_manager
-from tests.integration.test_cluster_formation import form_cluster
+from tests.integration.manager_group import form_cluster
 from tests.support.formation import Machine, machines, until
 
 

@@ -14,7 +14,7 @@ from common.model.extension_labels import STACK
 from lab import leaks
 from lab.api import wait_until
 from lab.cluster import Cluster
-from lab.machine import Machine
+from tests.integration.machine_network import is_open
 from tests.support import registry as registries
 from tests.support.docker_cli import CLIENTS, Docker
 from tests.support.registry import TestImage, layer
@@ -80,12 +80,6 @@ def repository(machines: Cluster, tmp_path: Path) -> Iterator[str]:
     finally:
         process.terminate()
         process.wait()
-
-
-def is_open(machine: Machine, port: int) -> bool:
-    script = f"import socket; socket.create_connection(({machine.ip!r}, {port}), 5).close()"
-    asked = subprocess.run(machine.enter([sys.executable, "-c", script]), capture_output=True)
-    return asked.returncode == 0
 
 
 def test_all_nodes_pull_a_private_image_with_the_login_of_the_service(

@@ -28,8 +28,9 @@ from lab.machine import Machine
 from lab.namespaces import LabError
 from lab.pebble import Pebble
 from lab.routes import Client
+from tests.support.paths import ROOT
 from tests.support.projects import GITEA, Gitea, Project, Shop, gitea_image
-from tests.support.shop import PROJECT, SHOAL, item
+from tests.support.shop import SHOAL, item
 
 pytestmark = [
     pytest.mark.root,
@@ -146,7 +147,7 @@ class Pipeline:
         variables = self.project.variables | {
             "PATH": os.environ["PATH"],
             "HOME": str(self.project.directory.parent),
-            "PYTHONPATH": str(PROJECT),
+            "PYTHONPATH": str(ROOT),
             "DOCKER_HOST": self.via.host if admin else f"tcp://{self.via.ip}:2376",
         }
         if not admin:
@@ -173,7 +174,7 @@ def pebble(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterat
             made.point(f"{name}.test", *(machine.ip for machine in cluster.machines))
         authority = "--authority", made.url, "--authority-ca", made.ca_file
         enable = *SHOAL, "-H", cluster.machines[0].host, "certificate", "enable", "--accept-terms"
-        subprocess.run([*enable, *authority], cwd=PROJECT, check=True)
+        subprocess.run([*enable, *authority], cwd=ROOT, check=True)
         yield made
     for machine in cluster.machines:
         assert "Traceback" not in machine.log.read_text()

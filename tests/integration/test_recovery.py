@@ -4,7 +4,6 @@ import itertools
 import shutil
 import subprocess
 import sys
-from ipaddress import IPv4Interface
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +14,7 @@ from lab.api import ApiError, wait_until
 from lab.cluster import Cluster
 from lab.machine import Machine
 from lab.scenario import Scenario
+from tests.integration.machine_network import change_address
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(300)]
 
@@ -127,14 +127,6 @@ def test_a_machine_with_another_address_is_found_again(cluster: Cluster, restart
         wait_until(lambda machine=machine: all_answer(story, machine, 6), "all answer", 20)
     assert len(story.ask_virtual_ip().answers) == 6
     story.remove()
-
-
-def change_address(machine: Machine, step: int) -> None:
-    """Give `machine` another address on the switch."""
-    old, new = machine.address, machine.address + step
-    machine.exec("ip", "address", "delete", str(old), "dev", "eth0")
-    machine.exec("ip", "address", "add", f"{new.ip}/{old.network.prefixlen}", "dev", "eth0")
-    machine.address = IPv4Interface(f"{new.ip}/{old.network.prefixlen}")
 
 
 def all_answer(story: Scenario, machine: Machine, count: int) -> bool:

@@ -9,13 +9,14 @@ from msgspec.structs import replace
 from cli.backups.kit_file import kit_text, read_kit
 from lab import images
 from lab.api import wait_until
+from tests.support.paths import DATA
 from tests.support.ssh_lab import Laptop, rent
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(300)]
 
 # Unlike the image from which the kit was made, it answers at the routed port.
 HELLO = b'#!/bin/sh\n[ -z "$1" ] || { echo hello >/index.html; exec /bin/httpd -f -p 8000; }\n'
-KITS = sorted((Path(__file__).parents[1] / "data").glob("release-*/recovery.kit"))
+KITS = sorted(DATA.glob("release-*/recovery.kit"))
 
 
 @pytest.mark.parametrize("flags", [(), ("--drill",)], ids=["recovery", "drill"])

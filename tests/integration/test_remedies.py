@@ -12,8 +12,8 @@ import pytest
 
 from lab import images
 from lab.api import wait_until
-from tests.compat.test_docker_cli import process_listening
-from tests.integration.test_volume_move import runs_on, shoal, volume
+from tests.integration.machine_network import process_listening
+from tests.integration.volume_commands import runs_on, shoal, volume
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(400)]
 WAIT_S = 120

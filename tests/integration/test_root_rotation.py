@@ -22,7 +22,7 @@ from manager.ca import certificates, root_rotation
 from manager.raft.node import RaftNode
 from manager.store.store import Tx
 from node.membership.credentials.identity import IdentityFiles
-from tests.integration.test_cluster_formation import form_cluster
+from tests.integration.manager_group import form_cluster
 from tests.support.formation import Machine, machines, until
 
 

@@ -18,12 +18,11 @@ from lab import images
 from lab.api import patience, wait_until
 from lab.cluster import Cluster
 from lab.machine import Machine
+from tests.integration.local_ssh import PROGRAM, SSH
+from tests.support.paths import ROOT
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(400)]
 
-PROJECT = Path(__file__).parents[2]
-SSH = '#!/bin/sh\nwhile [ "$1" != -- ]; do shift; done\nshift 2\nexec sh -c "$*"\n'  # stays here
-PROGRAM = f'#!/bin/sh\nexec {sys.executable} -m cli.main "$@"\n'
 # No two runs of the first stage give the same file, as with most compilers.
 DOCKERFILE = """
 FROM scratch AS base
@@ -72,7 +71,7 @@ class Project:
         variables = {
             "PATH": f"{self.directory}/bin:{os.environ['PATH']}",
             "HOME": str(self.directory),
-            "PYTHONPATH": str(PROJECT),
+            "PYTHONPATH": str(ROOT),
             "SHOAL_HOST": host or self.via.host,
         }
         return subprocess.Popen(

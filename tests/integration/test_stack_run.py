@@ -17,7 +17,8 @@ import pytest
 from lab import images
 from lab.api import patience, wait_until
 from lab.cluster import Cluster
-from tests.integration.test_stack_builds import PROGRAM, PROJECT, SSH
+from tests.integration.local_ssh import PROGRAM, SSH
+from tests.support.paths import ROOT
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(400)]
 
@@ -59,7 +60,7 @@ class Laptop:
         variables = {
             "PATH": f"{self.directory}/bin:{os.environ['PATH']}",
             "HOME": str(self.directory),
-            "PYTHONPATH": str(PROJECT),
+            "PYTHONPATH": str(ROOT),
             "SHOAL_HOST": self.host,
         }
         pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)

@@ -22,8 +22,9 @@ from lab.namespaces import LabError
 from lab.pebble import Pebble
 from tests.support import forge_images
 from tests.support.backup_servers import sftp_server
+from tests.support.paths import ROOT
 from tests.support.projects import GITEA
-from tests.support.ssh_lab import PROJECT, Laptop, rent, small_package
+from tests.support.ssh_lab import Laptop, rent, small_package
 
 pytestmark = [
     pytest.mark.root,
@@ -65,7 +66,7 @@ class Team:
         self.manager = machines[0]
 
     def check_out(self, name: str) -> Path:
-        return shutil.copytree(PROJECT / "tests/data/forge", self.laptop.home / name)
+        return shutil.copytree(ROOT / "tests/data/forge", self.laptop.home / name)
 
     def deploy(self, checkout: Path, version: int) -> None:
         for file in map(checkout.joinpath, EDITED):

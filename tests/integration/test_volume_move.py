@@ -16,6 +16,7 @@ import pytest
 
 from lab import images
 from lab.api import wait_until
+from tests.integration.volume_commands import runs_on, shoal, volume
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(120)]
 
@@ -31,23 +32,6 @@ WRITER = """
 trap 'exit 0' TERM
 while :; do echo $(( $(wc -l < /data/log) + 1 )) >> /data/log; sleep 0.05 & wait $!; done
 """
-
-
-def shoal(machine, *arguments, is_refused=False):
-    """Run `shoal` as a user of `machine` would. Return its output and error output."""
-    done = subprocess.run(
-        [sys.executable, "-m", "cli.main", *arguments],
-        env=machine.shell_environment(),
-        capture_output=True,
-        text=True,
-        timeout=60,
-    )
-    assert (done.returncode != 0) == is_refused, done.stdout + done.stderr
-    return done.stdout + done.stderr
-
-
-def volume(machine, name="data"):
-    return machine.state_dir / "volumes" / name / "_data"
 
 
 def fill(top: Path) -> None:
@@ -101,13 +85,6 @@ def listing(top: Path) -> dict[str, tuple[object, ...]]:
                     os.readlink(path) if stat.S_ISLNK(info.st_mode) else "",
                 )
     return found
-
-
-def runs_on(manager, service="db"):
-    """Return the hostnames of the nodes where the service runs."""
-    names = {node["ID"]: node["Description"]["Hostname"] for node in manager.api.get("/nodes")}
-    tasks = manager.api.get("/tasks", filters={"service": [service], "desired-state": ["running"]})
-    return [names[t["NodeID"]] for t in tasks if t["Status"]["State"] == "running"]
 
 
 def numbers(machine, name="data"):

@@ -8,8 +8,9 @@ import pytest
 from lab import images
 from lab.api import ApiError, wait_until
 from lab.cluster import Cluster
-from tests.integration.test_migrate import STACK
-from tests.support.beside_docker import PROJECT, Both
+from tests.migrate.swarm_stack import STACK
+from tests.support.beside_docker import Both
+from tests.support.paths import ROOT
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1800)]
 
@@ -54,7 +55,7 @@ def test_the_files_outlive_deployments_restarts_and_docker(
     both.migrate("move", "app")
     wait_starts(5)
 
-    guide = (PROJECT / "docs/guides/from-docker.md").read_text()
+    guide = (ROOT / "docs/guides/from-docker.md").read_text()
     [copy] = re.findall(r"^    # (cp -a .*)$", guide, re.MULTILINE)
     both.shoal("service", "scale", "app_db=0")
     home.exec("sh", "-ec", f"cd {volume}; {copy}")

@@ -19,11 +19,11 @@ from common.model.stack import StackSpec
 from common.model.task import PortConfig, RestartPolicy, TaskState
 from common.version import VERSION
 from manager.routes import proxy_service
-from tests.sim import test_deployments
-from tests.sim.test_deployments import service, site, stack
+from tests.sim.deployment_cluster import cluster, service, site, stack
 from tests.support import build
 
-cluster = test_deployments.cluster
+__all__ = ["cluster"]
+
 CI = Caller(name="ci", via="access", role=AccessRole.DEPLOY, stacks=("s",))
 
 

@@ -7,17 +7,16 @@ No confirmed write may be lost, all members must agree, and the group must work 
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
+from tests.support.paths import ROOT
 from tests.support.raft_runs import Profile, run_in_new_loop
 
 GROUPS = 10
 SEEDS = int(os.environ.get("SEEDS", "200"))
 ONLY = os.environ.get("SEED")
 STORE_SEEDS = (3, 4, next(seed for seed in range(99) if Profile.of(seed).files))
-ROOT = Path(__file__).resolve().parents[2]
 
 
 @pytest.mark.timeout(900)

@@ -10,7 +10,6 @@ import random
 import re
 import sys
 from collections.abc import Callable
-from pathlib import Path
 
 import pytest
 
@@ -20,6 +19,7 @@ from manager.raft.message import HardState, Vote, VoteReply
 from manager.raft.ready import Role
 from tests.support import raft_defects as defects
 from tests.support import raft_store_defects as store_defects
+from tests.support.paths import DATA
 from tests.support.raft_cores import CONFIG, Cores, core, without
 from tests.support.raft_defects import Patch
 from tests.support.raft_disk import FakeDisk, Platter
@@ -28,7 +28,7 @@ from tests.support.raft_script import rewrite
 from tests.support.raft_world import Violation
 
 BOUND = max(300, int(os.environ.get("SEEDS", "0")))
-SCRIPTS = Path(__file__).resolve().parents[1] / "data" / "raft"
+SCRIPTS = DATA / "raft"
 
 Defect = Callable[[Patch], None]
 Run = Callable[[int], object]

@@ -18,8 +18,8 @@ from lab.api import Api, patience, wait_until
 from lab.cluster import Cluster
 from lab.machine import Machine
 from lab.namespaces import LabError
+from tests.support.paths import ROOT
 
-PROJECT = Path(__file__).parents[2]
 _SWARM_PORT = 2378  # Shoal has 2377
 # dockerd gets its own directories at the paths that no setting changes, and no name server.
 _PREPARE = """\
@@ -153,7 +153,7 @@ class Both:
     ) -> tuple[int, str]:
         machine = on or self.first
         done = subprocess.run(
-            machine.enter(argv, PROJECT),
+            machine.enter(argv, ROOT),
             env={"PATH": os.environ["PATH"], "SHOAL_HOST": machine.host, "HOME": "/run"},
             input=data,
             stdout=subprocess.PIPE,

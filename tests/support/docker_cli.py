@@ -7,10 +7,11 @@ from pathlib import Path
 import pytest
 
 from lab.machine import Machine
+from tests.support.paths import ROOT
 
 CLIENTS = [path for path in ("/usr/bin/docker", "/usr/local/bin/docker") if Path(path).exists()]
 # tests/support/newest_docker.sh installs this docker command, and its plugins beside it.
-NEWEST = Path(__file__).parents[2] / ".venv/newest-docker/docker"
+NEWEST = ROOT / ".venv/newest-docker/docker"
 NEWEST_PLUGINS = NEWEST.with_name("cli-plugins")
 
 

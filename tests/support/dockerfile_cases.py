@@ -17,7 +17,9 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-DIRECTORY = Path(__file__).parents[1] / "data/dockerfiles"
+from tests.support.paths import DATA
+
+DIRECTORY = DATA / "dockerfiles"
 RIGHT = DIRECTORY / "right"
 SECRET = "s3cret"
 # The base images of the Dockerfiles, with their stages in bases.Dockerfile.

@@ -6,7 +6,6 @@ writes their description to tests/data/formats/RELEASE.json.
 """
 
 import sys
-from pathlib import Path
 
 import msgspec
 
@@ -37,6 +36,7 @@ from manager.store.tables import KINDS
 from node.membership.credentials.identity import NodeIdentity
 from tests.support import format_examples as examples
 from tests.support.format_shapes import Example, Formats, Keywords, Settings, describe
+from tests.support.paths import DATA
 from worker.agent.usage_history import _Saved as SavedUsage
 from worker.engine.logs.forwarder import Mark
 from worker.engine.model.container import ContainerRecord, State
@@ -53,7 +53,7 @@ from worker.volumes.api_view import Volume
 from worker.volumes.cluster_volumes import _Meta
 from worker.volumes.transfer.items import Item
 
-RELEASES = Path(__file__).parents[1] / "data/formats"
+RELEASES = DATA / "formats"
 
 LABELS = {
     "shoal.depends_on": "db:healthy",

@@ -31,7 +31,7 @@ from manager.raft import message as raft
 from manager.store import change, snapshot_codec
 from node.membership.credentials import pem_files
 from tests.support.fuzz import Parser
-from tests.unit.worker.runtime.test_handover import EVERY_BYTE, STATE
+from tests.support.shim_state import EVERY_BYTE, STATE
 from worker.images.store import layer_size
 from worker.network.netlink import codec, conntrack, expr, nft, notifications, rtnl, wireguard
 from worker.network.netlink.codec import Message, be16, be32, text, u32

@@ -7,10 +7,11 @@ The process has only the libraries that pyproject.toml names for macOS. It has n
 import functools
 import tomllib
 from importlib.metadata import packages_distributions, requires
-from pathlib import Path
 
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
+
+from tests.support.paths import ROOT
 
 _MAC = {"sys_platform": "darwin", "platform_system": "Darwin", "platform_machine": "x86_64"}
 _ONLY_LINUX = {
@@ -44,7 +45,7 @@ sys.platform = "darwin"
 
 def libraries() -> set[str]:
     """Return the names of the libraries that pip installs with Shoal on an Intel Mac."""
-    project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     found, waiting = set(), list(project["dependencies"])
     while waiting:
         wanted = Requirement(waiting.pop())

@@ -4,7 +4,8 @@ import re
 import textwrap
 from pathlib import Path
 
-ROOT = Path(__file__).parents[2]
+from tests.support.paths import ROOT
+
 # test_first_day.py types the commands of first-day.md, on machines with sshd, and test_migrate.py
 # those of from-docker.md, on machines with dockerd. test_teamwork.py types variables.md.
 _ELSEWHERE = ("first-day", "from-docker", "variables")

@@ -50,9 +50,9 @@ from node.buildkit import frontend_attrs
 from node.buildkit import messages as buildkit
 from node.host import address
 from tests.support import dns_wire
+from tests.support.dockerfile_plan import carry_out
 from tests.support.fuzz import Parser
 from tests.support.inner_parsers import INNER_PARSERS
-from tests.unit.worker.dockerfile.test_growth import carry_out
 from worker import signals
 from worker.builder import file_modes, git_source
 from worker.dockerfile import shell_lexer

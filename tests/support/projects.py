@@ -10,7 +10,8 @@ from pathlib import Path
 
 from lab import images, stand_ins
 from lab.images import File
-from tests.support.shop import COMPOSE_FILE, PROJECT, item
+from tests.support.paths import ROOT
+from tests.support.shop import COMPOSE_FILE, item
 
 GITEA = Path(sys.executable).with_name("gitea")  # from tests/support/gitea.sh
 
@@ -105,7 +106,7 @@ class Gitea(Project):
     """Its versions differ in their settings, which are a secret."""
 
     name = "gitea"
-    source = PROJECT / "tests/data/gitea"
+    source = ROOT / "tests/data/gitea"
     app = "web"
     killed = ("web",)
     migration_error = "password authentication failed"

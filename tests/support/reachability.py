@@ -14,6 +14,7 @@ from common.model.network import VNI_OPTION
 from lab import images
 from lab.api import wait_until
 from tests.support.packets import PORT, Address, Place, Probes, frame, vxlan
+from tests.support.paths import ROOT
 
 OUTSIDE, REMOVED, NODE = "machine outside the cluster", "removed node", "program on a node"
 PLAIN, BUILD, BRIDGED = "plain container", "build step", "container on a bridge network"
@@ -44,7 +45,7 @@ _SERVICES = {
 
 def documented() -> dict[tuple[str, str], bool]:
     """Return the cells of the table: (row, column) -> whether packets get through."""
-    text = (Path(__file__).parents[2] / "docs/operations/security.md").read_text()
+    text = (ROOT / "docs/operations/security.md").read_text()
     lines = text[text.index("| from |") :].partition("\n\n")[0].splitlines()
     (_, *columns), _, *rows = ([cell.strip() for cell in line.split("|")[1:-1]] for line in lines)
     return {

@@ -16,10 +16,11 @@ import sys
 import tempfile
 import threading
 import urllib.parse
-from pathlib import Path
 from typing import Any
 
-STACKS = Path(__file__).parents[1] / "unit/common/compose/stacks"
+from tests.support.paths import ROOT
+
+STACKS = ROOT / "tests/unit/common/compose/stacks"
 SENT = STACKS / "sent_by_docker.json"
 # Environment variables that the stack files use.
 VARIABLES = {

@@ -1,13 +1,12 @@
 """Runs a test of `backup_node` with the machine's restic, and again with the newest one."""
 
-from pathlib import Path
-
 import pytest
 
 from common.host import restic
+from tests.support.paths import ROOT
 from worker.backups import restic_container
 
-NEWEST = Path(__file__).resolve().parents[2] / ".venv/newest-restic"
+NEWEST = ROOT / ".venv/newest-restic"
 
 
 @pytest.fixture(params=["installed", "newest"])

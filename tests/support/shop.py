@@ -17,10 +17,10 @@ from lab.api import patience, wait_until
 from lab.cluster import Cluster
 from lab.machine import Machine
 from lab.namespaces import LabError
+from tests.support.paths import ROOT
 
-PROJECT = Path(__file__).parents[2]
-COMPOSE_FILE = PROJECT / "examples/shop/compose.yaml"
-BACKUP_JOB = PROJECT / "tests/data/shop-backup-job/compose.yaml"
+COMPOSE_FILE = ROOT / "examples/shop/compose.yaml"
+BACKUP_JOB = ROOT / "tests/data/shop-backup-job/compose.yaml"
 SHOAL = (sys.executable, "-m", "cli.main")
 REPLICAS = {"web": 2, "app": 3, "worker": 1, "db": 1, "redis": 1}
 OPEN_MAX = 60  # orders without an answer
@@ -233,7 +233,7 @@ class Shop:
     def _run(self, command: tuple[str, ...], data: str, codes: tuple[int, ...]) -> str:
         done = subprocess.run(
             command,
-            cwd=PROJECT,
+            cwd=ROOT,
             env=self._variables | {"DOCKER_HOST": self.via.host},
             input=data,
             stdout=subprocess.PIPE,

@@ -18,13 +18,13 @@ from lab.cluster import Cluster
 from lab.machine import Machine
 from tests.support.hidden_files import laptop_directory
 from tests.support.mac import as_mac
+from tests.support.paths import ROOT
 
-PROJECT = Path(__file__).parents[2]
 PASSWORD = "open sesame"  # of the user `careful`; the user `free` needs none for sudo
 _HASH = (
     "$6$lab$I.0i8Ksc.lN9iVs/m3SmK/rBaLctOcxVSFdJpteYBvbhDjbBu2bI8xm1BMSPnLWqqnOzOivwtNbs5ux7crNka0"
 )
-_NEWEST_SSHD = PROJECT / ".venv/newest-sshd/bin/sshd"
+_NEWEST_SSHD = ROOT / ".venv/newest-sshd/bin/sshd"
 _PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
 _USERS = {"root": 0, "sshd": 100, "nobody": 65534, "free": 1001, "careful": 1002}
 
@@ -85,7 +85,7 @@ class Laptop:
             "HOME": str(self.home),
             "TMPDIR": f"{self.home}/tmp",
             "SHOAL_HOST": f"unix://{self.home}/no-daemon.sock",
-            "PYTHONPATH": str(PROJECT),
+            "PYTHONPATH": str(ROOT),
         }
         return subprocess.Popen(
             self._switch.enter(command, directory or self.home),
@@ -132,11 +132,11 @@ def rent(machine: Machine, laptop: Laptop) -> None:
     )
     _write(home / "etc", {"sudoers": sudoers}, 0o440)
     daemon = shlex.join(machine.daemon_command())
-    shoal = f'cd {PROJECT} && SHOAL_HOST={machine.host} exec {sys.executable} -m cli.main "$@"'
+    shoal = f'cd {ROOT} && SHOAL_HOST={machine.host} exec {sys.executable} -m cli.main "$@"'
     programs = {
         "apt-get": _APT_GET.format(home=home),
         "systemctl": _SYSTEMCTL.format(
-            home=home, project=PROJECT, daemon=daemon, socket=machine.api.path
+            home=home, project=ROOT, daemon=daemon, socket=machine.api.path
         ),
         "dpkg-query": f"[ -e {home}/bin/shoal ] && printf 'shoal\\t{VERSION}\\n'",
         "installed": shoal,

@@ -12,9 +12,9 @@ import pytest
 
 from lab.api import wait_until
 from lab.machine import Machine
+from tests.support.paths import ROOT
 
 PROGRAM = Path("/lib/systemd/systemd")
-_PROJECT = Path(__file__).parents[2]
 
 needs_systemd = pytest.mark.skipif(not PROGRAM.exists(), reason="systemd is not installed")
 
@@ -34,9 +34,9 @@ class UserSystemd:
             (unit_directory / name).write_text(f"{text}\n")
         path = f"PATH={programs}:/usr/sbin:/usr/bin:/sbin:/bin"
         settings = (
-            f"WorkingDirectory={_PROJECT}\nEnvironment={path}\nStandardError=append:{machine.log}"
+            f"WorkingDirectory={ROOT}\nEnvironment={path}\nStandardError=append:{machine.log}"
         )
-        service = (_PROJECT / "package/shoald.service").read_text()
+        service = (ROOT / "package/shoald.service").read_text()
         command = " ".join(machine.daemon_command())
         (unit_directory / "shoald.service").write_text(
             service.replace("/usr/bin/shoald --config /etc/shoal/shoald.toml", command)

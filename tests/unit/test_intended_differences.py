@@ -1,12 +1,11 @@
 """Tests that `make compare` hides only the differences that the manual lists."""
 
-from pathlib import Path
-
 import pytest
 
 from tests.support.compare.differences import INTENDED, differences
+from tests.support.paths import ROOT
 
-_MANUAL = Path(__file__).parents[2] / "docs/compatibility.md"
+_MANUAL = ROOT / "docs/compatibility.md"
 
 
 def test_the_manual_lists_each_intended_difference() -> None:

@@ -15,8 +15,8 @@ from common.errors import Invalid
 from common.model.stack import StackSpec
 from manager.api.admission import admit
 from tests.support import manual
+from tests.support.paths import ROOT
 
-ROOT = Path(__file__).parents[2]
 PAGES = sorted(
     str(path.relative_to(ROOT))
     for pattern in ("*.md", "docs/**/*.md", "examples/**/*.md", "vagrant/*.md")

@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from common.clock import SystemClock
 from common.errors import Invalid
 from node.buildkit.frontend_attrs import asked
-from tests.kernel.builder.test_web import address
-from tests.kernel.images.test_faulty_registries import FaultyRegistry, faulty, images
+from tests.kernel.builder.file_server import address
+from tests.kernel.images.faulty_registry import FaultyRegistry, faulty, images
 from tests.support.registry import TestImage, digest, index, layer
 from worker.agent.task_images import TaskImages
 from worker.background_tasks import BackgroundTasks

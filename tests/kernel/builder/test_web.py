@@ -1,12 +1,8 @@
 """Downloads files from web servers for builds."""
 
-import functools
 import gzip
-import http.server
 import os
 import tarfile
-import threading
-from collections.abc import Iterator
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -16,25 +12,14 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from common.errors import Invalid, Unavailable
+from tests.kernel.builder.file_server import address
 from worker.builder import http_source
 from worker.builder.context import Context, dockerfile
 from worker.builder.http_source import content
 from worker.builder.request import ClientWithLogins
 from worker.builder.workspace import Workspace
 
-
-@pytest.fixture
-def address(tmp_path: Path) -> Iterator[str]:
-    """Start a web server for the files in `tmp_path`, and return its address."""
-    quiet = type("Quiet", (http.server.SimpleHTTPRequestHandler,), {"log_message": lambda *_: None})
-    handler = functools.partial(quiet, directory=str(tmp_path))
-    server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), handler)
-    thread = threading.Thread(target=server.serve_forever)
-    thread.start()
-    yield f"http://127.0.0.1:{server.server_port}"
-    server.shutdown()
-    thread.join()
-    server.server_close()
+__all__ = ["address"]
 
 
 async def test_a_build_context_can_be_a_downloaded_archive_or_dockerfile(

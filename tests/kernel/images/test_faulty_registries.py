@@ -7,7 +7,7 @@ import asyncio
 import errno
 import os
 import subprocess
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -20,6 +20,7 @@ from common.config import DaemonConfig, Proxies
 from common.errors import Forbidden, Invalid, NotFound, Unavailable
 from common.model.image import RegistryAuth
 from common.wire.proxies import proxy_for
+from tests.kernel.images.faulty_registry import FaultyRegistry, answer_path, faulty, images
 from tests.support.registry import TestImage, digest, index, layer
 from worker.images.image_service import Images
 from worker.images.registry import registry_client, search
@@ -27,70 +28,9 @@ from worker.images.registry.registry_client import Connection, Web
 from worker.images.registry.registry_hosts import Host
 from worker.images.store import manifest as manifests
 
+__all__ = ["faulty", "images"]
+
 pytestmark = pytest.mark.root
-Handler = Callable[[web.Request], Awaitable[web.StreamResponse | None]]
-
-
-class FaultyRegistry:
-    """A registry that serves one image correctly. With `before`, a test can send other answers."""
-
-    def __init__(self, image: TestImage) -> None:
-        self.image = image
-        self.before: Handler | None = None
-        self.seen: list[web.Request] = []
-        self.host = ""
-
-    async def answer(self, request: web.Request) -> web.StreamResponse:
-        self.seen.append(request)
-        if self.before is not None and (answer := await self.before(request)) is not None:
-            return answer
-        if "/manifests/" in request.path:
-            return web.Response(body=self.image.manifest)
-        data = self.image.blobs[request.path.rpartition("/")[2]]
-        given = request.headers.get("Range")
-        if given is None:
-            return web.Response(body=data)
-        start = int(given.removeprefix("bytes=").rstrip("-"))
-        place = f"bytes {start}-{len(data) - 1}/{len(data)}"
-        return web.Response(status=206, body=data[start:], headers={"Content-Range": place})
-
-    def blob_requests(self) -> list[web.Request]:
-        return [request for request in self.seen if request.path.endswith(self.image.layers[0])]
-
-
-@pytest.fixture
-async def faulty() -> AsyncIterator[FaultyRegistry]:
-    architecture = manifests.platform().architecture
-    made = FaultyRegistry(
-        TestImage(layer({"f": bytes(range(256)) * 4000}), architecture=architecture)
-    )
-    app = web.Application()
-    app.router.add_route("*", "/{path:.*}", made.answer)
-    runner = web.AppRunner(app, handler_cancellation=True, shutdown_timeout=0.1)
-    await runner.setup()
-    site = web.TCPSite(runner, "127.0.0.1", 0)
-    await site.start()
-    made.host = f"127.0.0.1:{runner.addresses[0][1]}"
-    yield made
-    await runner.cleanup()
-
-
-@pytest.fixture
-async def images(tmp_path: Path) -> AsyncIterator[Images]:
-    made = Images(DaemonConfig(state_dir=tmp_path))
-    await made.open()
-    yield made
-    await made.close()
-
-
-def answer_path(part: str, answer: Callable[[web.Request], Any]) -> Handler:
-    async def handler(request: web.Request) -> web.StreamResponse | None:
-        if part not in request.path:
-            return None
-        made: web.StreamResponse | None = answer(request)
-        return made
-
-    return handler
 
 
 async def refused(

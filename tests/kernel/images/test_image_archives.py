@@ -25,6 +25,7 @@ from lab import images as lab_images
 from lab.images import File
 from node.api.images.images import ImageRoutes
 from node.api.system.disk_usage import UsageRoutes
+from tests.kernel.images.archives import packed, pieces
 from worker.images.image_service import Images
 from worker.images.store.content_store import full_disk
 
@@ -45,11 +46,6 @@ async def images(tmp_path: Path, events: list[Event]) -> AsyncIterator[Images]:
     await made.close()
 
 
-async def pieces(data: bytes, size: int = 1000) -> AsyncIterator[bytes]:
-    for start in range(0, len(data), size):
-        yield data[start : start + size]
-
-
 async def saved(images: Images, *refs: str) -> bytes:
     return b"".join([chunk async for chunk in images.archives.save(refs)])
 
@@ -63,16 +59,6 @@ def archive(directory: Path, name: str = "a:1", content: bytes = b"1") -> bytes:
 def members(data: bytes) -> dict[str, bytes]:
     with tarfile.open(fileobj=io.BytesIO(data)) as tar:
         return {item.name: tar.extractfile(item).read() for item in tar if item.isreg()}  # type: ignore[union-attr]
-
-
-def packed(files: dict[str, bytes]) -> bytes:
-    out = io.BytesIO()
-    with tarfile.open(fileobj=out, mode="w") as tar:
-        for name, data in files.items():
-            info = tarfile.TarInfo(name)
-            info.size = len(data)
-            tar.addfile(info, io.BytesIO(data))
-    return out.getvalue()
 
 
 async def test_a_saved_image_can_be_removed_and_loaded_again(

@@ -14,7 +14,7 @@ from lab import images as lab_images
 from lab.images import File
 from tests.support import registry
 from tests.support.registry import Registry, TestImage, layer
-from tests.unit.worker.images.test_shared_images import imported
+from tests.unit.worker.images.sample_images import imported
 from worker.images.cleaner import ImageCleaner
 from worker.images.image_service import Images
 from worker.images.store import manifest as manifests

@@ -17,7 +17,7 @@ from cli.daemon.errors import ApiError
 from cli.migrate.images import copy_images
 from common.config import DaemonConfig
 from common.errors import NotFound, ShoalError
-from tests.kernel.images.test_image_archives import packed, pieces
+from tests.kernel.images.archives import packed, pieces
 from tests.support.registry import MANIFEST, TestImage, digest, index, layer
 from worker.agent.task_images import registry_tag
 from worker.images.image_service import Images

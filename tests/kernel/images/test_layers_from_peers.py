@@ -12,7 +12,7 @@ from aiohttp import web
 from common.config import DaemonConfig
 from common.protocol.layer_peers import ImagePeer, source
 from node.membership.serving.layer_route import PATH, LayerRoute
-from tests.kernel.images.test_faulty_registries import (
+from tests.kernel.images.faulty_registry import (
     FaultyRegistry,
     Handler,
     answer_path,

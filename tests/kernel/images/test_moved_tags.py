@@ -10,7 +10,7 @@ from aiohttp import web
 from common.config import DaemonConfig
 from common.errors import NotFound
 from common.model.image import RegistryAuth
-from tests.kernel.images.test_faulty_registries import FaultyRegistry, faulty
+from tests.kernel.images.faulty_registry import FaultyRegistry, faulty
 from tests.support.registry import TestImage, digest, layer
 from worker.agent import task_images
 from worker.images.image_service import Images

@@ -14,7 +14,7 @@ from aiohttp import web
 from common.config import DaemonConfig
 from common.errors import Forbidden, NotFound, Unavailable
 from common.model.image import RegistryAuth
-from tests.kernel.images.test_faulty_registries import FaultyRegistry, answer_path
+from tests.kernel.images.faulty_registry import FaultyRegistry, answer_path
 from tests.support.certificates import Authority
 from tests.support.ports import free_port
 from tests.support.registry import TestImage, layer

@@ -11,7 +11,7 @@ from aiohttp import web
 from common.config import DaemonConfig
 from common.errors import Forbidden
 from common.model.image import RegistryAuth
-from tests.kernel.images.test_faulty_registries import FaultyRegistry, faulty
+from tests.kernel.images.faulty_registry import FaultyRegistry, faulty
 from tests.support.registry import digest, layer
 from worker.agent.task_images import TaskImages
 from worker.images.image_service import Images

@@ -3,7 +3,6 @@
 import errno
 import gzip
 import hashlib
-import io
 import os
 import stat
 import struct
@@ -17,23 +16,10 @@ import pytest
 import zstandard
 
 from common.errors import Invalid
+from tests.kernel.images.archives import LIMIT, Member, directory, member, tar
 from worker.images.tar.unpack import unpack
 
 pytestmark = pytest.mark.root
-LIMIT = 64 * 1024 * 1024
-Member = tuple[tarfile.TarInfo, bytes]
-
-
-def member(name: str, data: bytes = b"", **fields: object) -> Member:
-    info = tarfile.TarInfo(name)
-    info.size, info.mode = len(data), 0o644
-    for key, value in fields.items():
-        setattr(info, key, value)
-    return info, data
-
-
-def directory(name: str, mode: int = 0o755, **fields: object) -> Member:
-    return member(name, type=tarfile.DIRTYPE, mode=mode, **fields)
 
 
 def link(name: str, target: str) -> Member:
@@ -42,14 +28,6 @@ def link(name: str, target: str) -> Member:
 
 def hard(name: str, target: str) -> Member:
     return member(name, type=tarfile.LNKTYPE, linkname=target)
-
-
-def tar(*members: Member) -> bytes:
-    out = io.BytesIO()
-    with tarfile.open(fileobj=out, mode="w", format=tarfile.PAX_FORMAT) as archive:
-        for info, data in members:
-            archive.addfile(info, io.BytesIO(data))
-    return out.getvalue()
 
 
 class Place:

@@ -6,7 +6,7 @@ import pytest
 
 from tests.kernel.network.conftest import MakeLab
 from tests.kernel.network.rig import DEADLINE_S, Node, sh
-from tests.kernel.network.test_local_networks import address_on, box, create_network, reaches
+from tests.kernel.network.sandboxes import address_on, box, create_network, reaches
 from tests.support.packets import PORT, Place, frame
 from worker.network.local.spec import LINK_NAME
 

@@ -3,7 +3,6 @@
 import asyncio
 import os
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import pytest
@@ -12,20 +11,18 @@ from common.errors import Invalid, Unavailable
 from common.protocol.endpoint_table import (
     NetworkChange,
     OverlayEndpoint,
-    OverlayNetwork,
     Peer,
-    PublishedPort,
     ServiceEntry,
     Subnet,
     digest,
 )
 from tests.kernel.network.conftest import MakeLab
+from tests.kernel.network.flows import PORT, FakeUpstream, endpoint, flow_to, heard, say, service
 from tests.kernel.network.rig import (
     DEADLINE_S,
     NETWORK,
     OTHER,
     POOL,
-    Lab,
     Replica,
     Service,
     ask,
@@ -39,31 +36,6 @@ from tests.kernel.network.rig import (
 from worker.network.model import SandboxSpec
 
 pytestmark = pytest.mark.root
-
-PORT = (PublishedPort(protocol="tcp", published=8080, target=80),)
-
-
-async def service(lab: Lab, per_node: int = 1) -> Service:
-    await lab.join()
-    web = Service(lab, "web", "10.0.1.2", PORT)
-    await lab.put(NETWORK, web.entry)
-    for number, node in enumerate(lab.nodes * per_node, 10):
-        await web.add(node, f"10.0.1.{number}")
-    return web
-
-
-def endpoint(
-    name: str, address: str, node_id: str, network: OverlayNetwork = NETWORK, **more: Any
-) -> OverlayEndpoint:
-    return OverlayEndpoint(
-        task_id=f"task-{name}",
-        network_id=network.id,
-        node_id=node_id,
-        address=address,
-        mac=mac_of(address),
-        task_name=f"{name}.1",
-        **more,
-    )
 
 
 def client_of(web: Service) -> Replica:
@@ -92,20 +64,6 @@ async def test_an_inactive_task_keeps_its_tcp_connections_and_gets_no_new(
         await process.communicate()
 
 
-async def flow_to(netns: str, address: str, kind: str, name: str) -> asyncio.subprocess.Process:
-    """Open connections until one leads to the task `name`, and return the program that keeps it."""
-    while True:
-        process = await asyncio.create_subprocess_exec(
-            *enter(netns, "keep", address, "80", kind),
-            stdin=asyncio.subprocess.PIPE,
-            stdout=asyncio.subprocess.PIPE,
-        )
-        if await say(process) == name:
-            return process
-        process.kill()
-        await process.communicate()
-
-
 async def connecting(netns: str, address: str, port: int) -> asyncio.subprocess.Process:
     """Start a program that opens a connection, and wait until it has sent the first packet."""
     process = await asyncio.create_subprocess_exec(
@@ -113,19 +71,6 @@ async def connecting(netns: str, address: str, port: int) -> asyncio.subprocess.
     )
     assert await heard(process) == "asked"
     return process
-
-
-async def say(process: asyncio.subprocess.Process) -> str:
-    assert process.stdin is not None
-    process.stdin.write(b"\n")
-    return await heard(process)
-
-
-async def heard(process: asyncio.subprocess.Process) -> str:
-    """Return the next line that the program prints."""
-    assert process.stdout is not None
-    async with asyncio.timeout(DEADLINE_S):
-        return (await process.stdout.readline()).decode().strip()
 
 
 async def test_a_client_of_a_task_that_just_ended_reaches_another_task(make_lab: MakeLab) -> None:
@@ -476,16 +421,6 @@ async def test_other_dns_queries_go_to_the_dns_servers_of_the_machine(make_lab: 
     finally:
         transport.close()
     assert (await resolve(box.netns, "elsewhere.example"))[0] == 2
-
-
-class FakeUpstream(asyncio.DatagramProtocol):
-    def connection_made(self, transport: Any) -> None:
-        self.transport = transport
-
-    def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
-        record = bytes.fromhex("c00c 0001 0001 0000003c 0004 c0000207")
-        answer = data[:2] + bytes.fromhex("8180 0001 0001 0000 0000") + data[12:] + record
-        self.transport.sendto(answer, addr)
 
 
 async def test_a_lost_node_and_its_replacement_can_have_the_same_address(make_lab: MakeLab) -> None:

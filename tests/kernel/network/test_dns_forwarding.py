@@ -8,8 +8,8 @@ from pathlib import Path
 import msgspec
 
 from tests.kernel.network.conftest import MakeLab
+from tests.kernel.network.flows import FakeUpstream, endpoint
 from tests.kernel.network.rig import NETWORK, resolve, spec
-from tests.kernel.network.test_changes import FakeUpstream, endpoint
 from worker.network.dns import tcp
 from worker.network.dns.forwarder import SandboxSockets
 from worker.network.model import SandboxSpec

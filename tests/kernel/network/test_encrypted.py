@@ -14,7 +14,7 @@ from common.errors import Unavailable
 from common.protocol.endpoint_table import Peer
 from tests.kernel.network.conftest import MakeLab
 from tests.kernel.network.rig import NETWORK, POOL, Lab, Service, ask, spec
-from tests.kernel.network.test_ipv6 import DUAL
+from tests.kernel.network.sandboxes import DUAL
 from worker.network.netns import NamespaceHelper
 
 pytestmark = pytest.mark.root

@@ -9,15 +9,11 @@ from common.model.network import IPAM, IPAMConfig, NetworkSpec
 from common.protocol.endpoint_table import Peer, PublishedPort, Subnet
 from tests.kernel.network.conftest import MakeLab
 from tests.kernel.network.rig import NETWORK, Lab, Service, ask, resolve, run, seen_from, sh, spec
-from tests.kernel.network.test_local_networks import box
+from tests.kernel.network.sandboxes import DUAL, box
 from worker.network.controller.ingress_ipv6 import IngressIPv6
 from worker.network.model import HostPort, Sandbox
 
 pytestmark = pytest.mark.root
-
-DUAL = replace(
-    NETWORK, subnets=(*NETWORK.subnets, Subnet(subnet="fd00:1::/64", gateway="fd00:1::1"))
-)
 
 
 async def dual_service(lab: Lab) -> Service:

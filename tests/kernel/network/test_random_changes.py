@@ -23,7 +23,7 @@ from common.protocol.endpoint_table import (
 )
 from tests.kernel.network.conftest import MakeLab
 from tests.kernel.network.rig import NETWORK, POOL, Lab, Node, mac_of, sh, six, spec
-from tests.kernel.network.test_ipv6 import DUAL
+from tests.kernel.network.sandboxes import DUAL
 from worker.network.dns.names import Scope, lookup
 from worker.network.model import HostPort
 

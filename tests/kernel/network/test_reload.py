@@ -27,7 +27,7 @@ from tests.kernel.network.rig import (
     sh,
     spec,
 )
-from tests.kernel.network.test_local_networks import create_network
+from tests.kernel.network.sandboxes import create_network
 from worker.network.loadbalancer import nft_maps
 from worker.network.netlink.codec import Message
 from worker.network.sandbox import rules, sandbox

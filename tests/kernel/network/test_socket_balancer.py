@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from tests.kernel.network.conftest import MakeLab
+from tests.kernel.network.flows import endpoint, flow_to, say
 from tests.kernel.network.rig import OTHER, Lab, Service, ask, run, sh, spec
-from tests.kernel.network.test_changes import endpoint, flow_to, say
-from tests.kernel.network.test_ipv6 import DUAL
+from tests.kernel.network.sandboxes import DUAL
 from worker.network.loadbalancer import socket_lb
 from worker.network.netlink import conntrack
 

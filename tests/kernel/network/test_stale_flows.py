@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 from common.protocol.endpoint_table import NetworkChange, key
 from tests.kernel.network.conftest import MakeLab
+from tests.kernel.network.flows import endpoint, flow_to, say, service
 from tests.kernel.network.rig import DEADLINE_S, ask, enter, spec
-from tests.kernel.network.test_changes import endpoint, flow_to, say, service
 from worker.network.controller import flow_sweeper
 from worker.network.netlink import conntrack, nft
 from worker.network.stale_flows import Search

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from common.protocol.endpoint_table import PublishedPort
 from tests.kernel.network.conftest import MakeLab
+from tests.kernel.network.flows import say
 from tests.kernel.network.rig import NETWORK, Lab, Service, enter, sh, spec
-from tests.kernel.network.test_changes import say
 from worker.network.model import HostPort, Sandbox
 from worker.network.netlink import conntrack
 

@@ -1,9 +1,9 @@
 """Finds faults by comparing Shoal with Docker Engine."""
 
-from pathlib import Path
 from typing import Any
 
 from tests.support.compare import builds, command_lines, commands, projects
+from tests.support.paths import DATA
 
 KINDS: dict[str, Any] = {
     "builds": builds,
@@ -13,4 +13,4 @@ KINDS: dict[str, Any] = {
     "projects": projects,
 }
 # KIND.jsonl has a case and Docker's answer on each line. Their tests need no dockerd.
-RECORDED = Path(__file__).parents[2] / "data/compare"
+RECORDED = DATA / "compare"

@@ -7,6 +7,8 @@ import sys
 from pathlib import Path
 from typing import NamedTuple
 
+from tests.support.paths import ROOT
+
 # Faults are errors of one call, or of all calls from then on ("ENOSPC+"). With "short", a write
 # takes half of its bytes. With "cancel", the client hangs up. "kill" hits the calling process.
 _WRITE = ("ENOSPC", "ENOSPC+", "EIO", "kill", "cancel")
@@ -82,7 +84,7 @@ def describe(thread: int, number: int, arguments: list[int], machine: Path) -> C
 def _is_on_disk(path: str, machine: Path) -> bool:
     if path.startswith(f"{machine}/"):
         return path != f"{machine}/daemon.log"
-    is_code = path.startswith(str(Path(__file__).parents[3]))
+    is_code = path.startswith(str(ROOT))
     return path.startswith("/") and not path.startswith(_NO_DISK) and not is_code
 
 

@@ -11,7 +11,6 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Sequence
-from pathlib import Path
 from typing import Any
 
 from lab.api import patience, wait_until
@@ -23,10 +22,10 @@ from tests.support import docker_cli
 from tests.support.lab_volumes import witness
 from tests.support.lab_volumes.ledger import Consent, Files, History, Ledger
 from tests.support.lab_volumes.witness import Witness
+from tests.support.paths import ROOT
 
 VOLUMES = ("data", "uploads", "logs")
 QUIET_S = 0.8  # the cluster is at rest if no task has changed for this time
-_PROJECT = Path(__file__).parents[3]
 # After such an error, the cluster may still carry out the command.
 UNSURE = re.compile(
     r"leader|quorum|deadline|in time|timed out|connect|goes on|finishes|is done, but", re.I
@@ -196,7 +195,7 @@ class Judge:
         try:
             done = subprocess.run(
                 [str(docker_cli.NEWEST), *words[1:]] if words[0] == "docker" else shoal,
-                cwd=_PROJECT,
+                cwd=ROOT,
                 env={**os.environ, "SHOAL_HOST": machine.host, "DOCKER_HOST": machine.host},
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,

@@ -6,7 +6,8 @@ import click
 import pytest
 
 from tests.support.advised_commands import Advised, check, in_python, in_text
-from tests.support.product_source import ROOT, sources
+from tests.support.paths import ROOT
+from tests.support.product_source import sources
 
 
 def all_advised() -> Iterator[tuple[str, Advised]]:

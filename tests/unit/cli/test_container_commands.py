@@ -16,6 +16,7 @@ from cli.daemon.errors import ApiError, CliError
 from cli.flags import cluster_volume, container_create, limits, network, types
 from cli.main import shoal
 from cli.output.command import explicit_flags as given
+from tests.unit.cli.fake_daemon import invoke
 
 
 @pytest.mark.parametrize(
@@ -355,10 +356,6 @@ class Daemon:
             return answer
 
         patch.setattr(Client, "call", call)
-
-
-def invoke(*words: str, typed: str = "") -> Any:
-    return CliRunner().invoke(shoal, ["-H", "unix:///none", *words], input=typed)
 
 
 def test_prune_without_a_terminal_needs_force(monkeypatch: pytest.MonkeyPatch) -> None:

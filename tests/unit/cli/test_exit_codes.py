@@ -19,7 +19,7 @@ from cli.daemon.client import Client
 from cli.daemon.connection import Connection, receive
 from cli.daemon.errors import CliError, HttpError
 from cli.main import shoal
-from tests.unit.cli.test_other_daemons import CHANGES, DIRECTORY, OBJECT
+from tests.unit.cli.fake_daemon import CHANGES, DIRECTORY, OBJECT
 
 # These work on machines, need real files or keys, or pass on the daemon's errors as their result.
 OTHERS = {

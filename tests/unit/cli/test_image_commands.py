@@ -5,7 +5,7 @@ import pytest
 from cli.commands.images.image import fetch
 from cli.daemon.client import Client
 from cli.daemon.errors import CliError
-from tests.unit.cli.test_container_commands import invoke
+from tests.unit.cli.fake_daemon import invoke
 
 
 @pytest.mark.parametrize("words", ["pull web:", "pull web@", "push web:", "tag new web:"])

@@ -19,8 +19,10 @@ from cli.daemon import managers, multiplex, tls
 from cli.daemon.client import Client, split_hosts
 from cli.daemon.errors import CliError, ConnectionLost
 from cli.daemon.terminal import exit_code
-from tests.unit.cli.test_other_daemons import CHANGES, OBJECT, SHOAL, run
-from tests.unit.cli.test_ssh import _programs  # noqa: F401  a fixture
+from tests.unit.cli.fake_daemon import CHANGES, OBJECT, SHOAL, run
+from tests.unit.cli.fake_ssh import programs
+
+__all__ = ["programs"]
 
 
 class Node(socketserver.BaseRequestHandler):

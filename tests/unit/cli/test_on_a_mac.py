@@ -15,7 +15,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.mac import as_mac, libraries
-from tests.unit.cli.test_swarm_backup import FILE, KEY
+from tests.support.paths import ROOT
+from tests.unit.cli.sample_backup import FILE, KEY
 
 SHOAL = "import shoal; shoal.shoal()"
 
@@ -52,7 +53,7 @@ def test_a_mac_gets_none_of_the_daemons_compiled_libraries() -> None:
 
 
 def test_all_that_the_command_may_import_is_there(tmp_path: Path) -> None:
-    sources = list(Path(__file__).parents[3].glob("cli/**/*.py"))
+    sources = list(ROOT.glob("cli/**/*.py"))
     late = re.compile(r"^ +(?:import|from) ([\w.]+)(?:$| import | as )", re.MULTILINE)
     names = {name for path in sources for name in late.findall(path.read_text())}
     assert "common.backup.backup_file" in names

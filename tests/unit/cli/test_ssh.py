@@ -6,7 +6,6 @@ A program that runs commands here takes the place of ssh.
 import os
 import socket
 import subprocess
-import sys
 import threading
 from pathlib import Path
 
@@ -17,30 +16,10 @@ from cli.console.upstream import Upstream
 from cli.daemon.client import Client
 from cli.daemon.errors import CliError
 from cli.daemon.ssh import Destination, explain, parse
-from tests.unit.cli.test_other_daemons import SHOAL, served
+from tests.unit.cli.fake_daemon import SHOAL, served
+from tests.unit.cli.fake_ssh import programs
 
-PROJECT = Path(__file__).parents[3]
-SSH = """#!/bin/sh
-echo "$*" >>"$0.log"
-while [ "$1" != -- ]; do shift; done
-shift 2
-exec sh -c "$*"
-"""
-PROGRAM = f"""#!/bin/sh
-export PYTHONPATH={PROJECT}
-exec {sys.executable} -m cli.main "$@"
-"""
-
-
-@pytest.fixture(name="programs")
-def _programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    directory = tmp_path / "bin"
-    directory.mkdir()
-    for name, text in (("ssh", SSH), ("shoal", PROGRAM)):
-        (directory / name).write_text(text)
-        (directory / name).chmod(0o755)
-    monkeypatch.setenv("PATH", f"{directory}:/usr/bin:/bin")
-    return directory
+__all__ = ["programs"]
 
 
 @pytest.mark.parametrize(

@@ -19,8 +19,11 @@ import pytest
 from cli.daemon import multiplex
 from cli.daemon.client import Client
 from cli.daemon.errors import CliError
-from tests.unit.cli.test_other_daemons import SHOAL, served
-from tests.unit.cli.test_ssh import PROJECT, _programs  # noqa: F401  a fixture
+from tests.support.paths import ROOT
+from tests.unit.cli.fake_daemon import SHOAL, served
+from tests.unit.cli.fake_ssh import programs
+
+__all__ = ["programs"]
 
 
 class Echo(socketserver.BaseRequestHandler):
@@ -126,7 +129,7 @@ def test_nothing_stays_after_the_command_is_killed(
     (programs / "ssh").write_text(text.replace("shift 2", f"shift 2; exec 7>{tmp_path}/held"))
     held = os.open(tmp_path / "held", os.O_RDONLY | os.O_NONBLOCK)
     code = f"from cli.daemon.client import *; s = Client({host!r}).dial(); s.send(b'x'); s.recv(1)"
-    done = subprocess.run([sys.executable, "-c", f"{code}; os.kill(os.getpid(), 9)"], cwd=PROJECT)
+    done = subprocess.run([sys.executable, "-c", f"{code}; os.kill(os.getpid(), 9)"], cwd=ROOT)
     assert done.returncode == -signal.SIGKILL
     with open(held, "rb") as pipe:
         assert select.select([pipe], [], [], 60)[0]

@@ -18,7 +18,7 @@ from cli.daemon import terminal
 from cli.daemon.client import Client
 from cli.daemon.errors import HttpError
 from cli.main import shoal
-from tests.unit.cli.test_other_daemons import OBJECT
+from tests.unit.cli.fake_daemon import OBJECT
 
 
 @pytest.fixture

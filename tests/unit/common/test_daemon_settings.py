@@ -7,6 +7,7 @@ import pytest
 
 from common.config import DaemonConfig, load
 from common.errors import Invalid
+from tests.support.paths import ROOT
 
 
 def test_the_command_line_has_priority_over_the_settings_file(tmp_path: Path) -> None:
@@ -18,7 +19,7 @@ def test_the_command_line_has_priority_over_the_settings_file(tmp_path: Path) ->
 
 
 def test_the_settings_page_lists_all_settings_and_defaults(tmp_path: Path) -> None:
-    page = Path(__file__).parents[3] / "docs/reference/settings.md"
+    page = ROOT / "docs/reference/settings.md"
     rows = re.findall(r"^\| `(\w+)` \| `(.+?)` \|", page.read_text(), re.MULTILINE)
     assert {name for name, _ in rows} == set(DaemonConfig.__struct_fields__)
     file = tmp_path / "shoald.toml"

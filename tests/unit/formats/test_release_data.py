@@ -57,6 +57,7 @@ from tests.support import build
 from tests.support.fake_shim import Kept, fake_engine
 from tests.support.fake_storage import FakeStorage
 from tests.support.memory_proposer import START
+from tests.support.paths import DATA
 from worker.agent.task_db import TaskDatabase
 from worker.engine.engine import Engine
 from worker.engine.logs.forwarder import NAME as MARK
@@ -77,7 +78,7 @@ from worker.volumes.cluster_volumes import forget
 
 pytestmark = pytest.mark.real_time  # files are read in threads
 
-RELEASES = sorted((Path(__file__).parents[2] / "data").glob("release-*"))
+RELEASES = sorted(DATA.glob("release-*"))
 
 
 @pytest.fixture(params=RELEASES, ids=lambda path: path.name)

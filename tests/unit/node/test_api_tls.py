@@ -22,6 +22,7 @@ from node.listeners import tls_transport
 from node.listeners.http_connection import serve
 from node.listeners.strangers import connections_max
 from tests.support.certificates import Authority
+from tests.unit.node.tls_settings import settings
 
 pytestmark = pytest.mark.real_time
 
@@ -47,12 +48,6 @@ class Echo:
         self._ended.set()
 
     async def close(self) -> None: ...
-
-
-def settings(directory: Path) -> DaemonConfig:
-    names = {"tlscacert": "ca", "tlscert": "cert", "tlskey": "key"}
-    files = {name: str(directory / f"{file}.pem") for name, file in names.items()}
-    return DaemonConfig(tlsverify=True, **files)  # type: ignore[arg-type]
 
 
 @pytest.fixture

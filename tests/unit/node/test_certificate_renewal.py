@@ -16,7 +16,7 @@ from common.errors import Unavailable
 from node.membership.credentials.identity import IdentityFiles
 from node.membership.credentials.security_config import RENEWAL_RETRY_S, SecurityConfig
 from tests.support.memory_proposer import LoopClock
-from tests.unit.node.test_identity_files import HELD
+from tests.unit.node.identities import HELD
 
 
 async def test_a_failed_renewal_is_repeated_after_a_minute(

@@ -21,7 +21,7 @@ from node.listeners.http_connection import serve
 from node.listeners.named_connection import serve_named
 from tests.support import fuzz
 from tests.support.certificates import Authority
-from tests.unit.node.test_api_tls import settings
+from tests.unit.node.tls_settings import settings
 
 pytestmark = pytest.mark.real_time
 

@@ -19,7 +19,7 @@ from common.wire import rpc
 from node.listeners import cluster_server
 from node.listeners.strangers import Strangers
 from node.membership.serving import cluster_listener
-from tests.unit.node.test_listener_callers import ROOT, credentials, listening, worker_listening
+from tests.unit.node.cluster_port import ROOT, credentials, listening, worker_listening
 
 pytestmark = pytest.mark.real_time
 

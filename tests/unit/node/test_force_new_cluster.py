@@ -9,7 +9,7 @@ from node.membership.addresses.address_change import moved
 from node.membership.addresses.requests import InitRequest
 from node.membership.credentials.identity import NodeIdentity
 from node.membership.force_new_cluster import readdressed
-from tests.unit.node.test_moved_address import stored_identity
+from tests.unit.node.identities import stored_identity
 
 HERE = [Interface("eth0", ("192.0.2.3",), has_default_route=True)]
 ROUTER = "203.0.113.5"

@@ -11,26 +11,11 @@ from msgspec.structs import replace
 
 from common.crypto.tls import Certificate, Credentials, Identity, inspect
 from common.errors import Invalid, Locked, Unavailable
-from common.protocol.dispatcher import Manager
-from manager.ca.certificates import sign
 from manager.raft.keyring import LockedGuard, new_unlock_key
 from node.membership.credentials.identity import IdentityFiles, NodeIdentity
 from node.membership.credentials.security_config import renewal_moment
-from tests.unit.manager.ca.test_authority import KEY, NOW, REQUEST, ROOT
-
-STATE = NodeIdentity(
-    node_id="n" * 25,
-    cluster_id="c" * 25,
-    address="192.0.2.1:2377",
-    listen="0.0.0.0:2377",
-    data_address="192.0.2.1",
-    managers=(Manager(node_id="m", address="192.0.2.2:2377"),),
-)
-HELD = Credentials(
-    root=ROOT[0],
-    certificate=sign(*ROOT, REQUEST, Identity("n" * 25, "worker", "c" * 25), NOW),
-    key=KEY,
-)
+from tests.unit.manager.ca.sample_root import KEY, NOW
+from tests.unit.node.identities import HELD, STATE
 
 
 def test_saved_membership_files_can_be_loaded(tmp_path: Path) -> None:

@@ -11,8 +11,7 @@ from node.membership import identity_from_log
 from node.membership.credentials.identity import IdentityFiles
 from tests.support import build
 from tests.support.memory_proposer import LoopClock
-from tests.unit.node.test_rescued_log import write_log
-from tests.unit.node.test_restore_crash import STATE
+from tests.unit.node.stored_state import STATE, write_log
 
 pytestmark = pytest.mark.real_time
 

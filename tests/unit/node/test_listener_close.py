@@ -13,7 +13,7 @@ from common.crypto import tls
 from common.crypto.tls import MANAGER
 from common.wire import rpc
 from node.membership.serving.cluster_listener import Listener
-from tests.unit.node.test_listener_callers import ROOT, credentials, make_listener
+from tests.unit.node.cluster_port import ROOT, credentials, make_listener
 
 pytestmark = pytest.mark.real_time
 

@@ -11,7 +11,7 @@ from common.config import DaemonConfig
 from node.host.address import Interface
 from node.membership.addresses import machine_follower
 from node.membership.addresses.machine_follower import REPLACES_S, IsCopy, MachineFollower
-from tests.unit.node.test_moved_address import stored_identity
+from tests.unit.node.identities import stored_identity
 
 
 @pytest.mark.parametrize(("off_s", "gives_way"), [(60, True), (REPLACES_S + 60, False)])

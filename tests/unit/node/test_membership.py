@@ -36,8 +36,8 @@ from node.membership.swarm import Swarm
 from tests.support.formation import machines
 from tests.support.memory_proposer import LoopClock
 from tests.support.ports import free_port
-from tests.unit.manager.ca.test_authority import KEY, NOW, REQUEST, ROOT
-from tests.unit.node.test_identity_files import HELD, STATE
+from tests.unit.manager.ca.sample_root import KEY, NOW, REQUEST, ROOT
+from tests.unit.node.identities import HELD, STATE
 from worker.network.netlink.connection import NetlinkError
 
 OWN = Identity(STATE.node_id, MANAGER, STATE.cluster_id)

@@ -5,34 +5,10 @@ from msgspec.structs import replace
 
 from common.config import DaemonConfig
 from common.errors import Invalid
-from common.protocol.dispatcher import Manager
 from node.host.address import Interface
 from node.membership.addresses.address_change import missing, moved
 from node.membership.credentials.identity import NodeIdentity
-
-OTHER = Manager(node_id="other", address="192.0.2.1:2377")
-
-
-def stored_identity(
-    address: str = "192.0.2.3:2377",
-    data: str = "192.0.2.3",
-    listen: str = "0.0.0.0:2377",
-    advertise: str = "",
-    data_path: str = "",
-    has_own_address: bool = True,
-) -> NodeIdentity:
-    own = Manager(node_id="me", address=address)
-    return NodeIdentity(
-        node_id="me",
-        cluster_id="c",
-        address=address,
-        listen=listen,
-        data_address=data,
-        managers=(OTHER, own),
-        advertise=advertise,
-        data_path=data_path,
-        has_own_address=has_own_address,
-    )
+from tests.unit.node.identities import stored_identity
 
 
 def on(*addresses: str, name: str = "eth0") -> list[Interface]:

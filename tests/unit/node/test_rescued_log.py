@@ -9,28 +9,16 @@ from msgspec.structs import replace
 from common.model.cluster import Cluster, EncryptionConfig
 from manager.force_new_cluster import stored_state
 from manager.raft.keyring import guard_of, new_unlock_key
-from manager.raft.message import Configuration, HardState, Member, SnapshotMeta
 from manager.raft.storage import FileDisk
-from node.membership.credentials.identity import IdentityFiles, NodeIdentity
+from node.membership.credentials.identity import IdentityFiles
 from node.membership.force_new_cluster import continue_with_rest
 from tests.support import build
-from tests.support.memory_proposer import LoopClock, memory_store
-from tests.unit.node.test_restore_crash import STATE
+from tests.support.memory_proposer import LoopClock
+from tests.unit.node.stored_state import STATE, write_log
 
 pytestmark = pytest.mark.real_time
 
 OLD, NEW = (new_unlock_key(random.Random(seed)) for seed in (1, 2))
-
-
-async def write_log(files: IdentityFiles, state: NodeIdentity, cluster: Cluster) -> None:
-    store = memory_store()
-    await store.update(lambda tx: tx.put(cluster))
-    disk = FileDisk(files.raft_directory, state.raft_id, keyring=files.keyring)
-    await disk.load()
-    await disk.write(HardState(1, "", 0), ())
-    members = Configuration((Member(state.raft_id, state.node_id, state.address),), ())
-    await disk.save_snapshot(SnapshotMeta(store.version, 1, members, 0, 0), store.snapshot())
-    await disk.close()
 
 
 @pytest.mark.parametrize(

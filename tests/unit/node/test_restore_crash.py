@@ -1,9 +1,6 @@
 """Kills a restore at each line. The node must then be in no cluster, or completely restored."""
 
 import asyncio
-import datetime as dt
-import io
-import random
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -12,30 +9,21 @@ from typing import Any
 
 import pytest
 
-from common.backup.backup_key import new_backup_key
 from common.crypto.tls import MANAGER, Credentials, Identity
 from common.model.cluster import Cluster
 from manager.backup import restore as restoring
-from manager.backup.key import make_key
-from manager.backup.live import live_backup
-from manager.backup.restore import Backup, read_backup
 from manager.ca import certificates
 from manager.force_new_cluster import stored_state
 from manager.raft.storage import FileDisk
 from node.membership import restore
 from node.membership.credentials import identity
-from node.membership.credentials.identity import IdentityFiles, NodeIdentity
-from tests.support import build
-from tests.support.memory_proposer import LoopClock, memory_store
+from node.membership.credentials.identity import IdentityFiles
+from tests.support.memory_proposer import LoopClock
+from tests.unit.node.stored_state import NOW, STATE, backup
 
 pytestmark = pytest.mark.real_time
 
 TRACED = {module.__file__ for module in (restore, restoring, identity)}
-NOW = dt.datetime.now(dt.UTC)
-STATE = NodeIdentity(
-    node_id="new", cluster_id="c1", address="192.0.2.9:2377", listen="0.0.0.0:2377",
-    data_address="192.0.2.9", raft_id="r9",
-)  # fmt: skip
 
 
 class Killed(BaseException):
@@ -46,15 +34,6 @@ class Killed(BaseException):
 def credentials() -> Credentials:
     root, _, certificate, key = certificates.first(Identity("new", MANAGER, "c1"), NOW)
     return Credentials(root=root, certificate=certificate, key=key)
-
-
-async def backup() -> Backup:
-    store = memory_store()
-    objects = (build.cluster(), build.node("n1"), build.service("web"))
-    await store.update(lambda tx: [tx.put(item) for item in objects])
-    key = await make_key(store, lambda: new_backup_key(random.Random(1)), rotate=False)
-    file = live_backup(store, "n1", 1, NOW, is_current=True)
-    return read_backup(io.BytesIO(b"".join(file)), "FILE", key)
 
 
 async def restored(directory: Path) -> bool:

@@ -9,7 +9,7 @@ from common.docker.image_reference import parse
 from node.membership import restore_from_kit
 from node.membership.addresses.requests import InitRequest
 from node.membership.cluster_files import Contents
-from tests.unit.node.test_restore_crash import backup
+from tests.unit.node.stored_state import backup
 
 
 async def test_a_dry_run_names_the_images_that_the_backup_lacks(

@@ -16,7 +16,7 @@ from node.daemon_directories import only_daemon
 from node.host.address import Interface
 from node.settings_check import check
 from tests.support.certificates import Authority
-from tests.unit.node.test_api_tls import settings
+from tests.unit.node.tls_settings import settings
 
 
 @pytest.fixture

@@ -9,8 +9,8 @@ from pathlib import Path
 import yaml
 
 from common.compose import env_files, variables
+from tests.support.paths import COMPOSE
 from tests.support.seeds import for_seeds
-from tests.unit.common.compose.test_against_docker_compose import COMPOSE
 
 OUTSIDE = {"SET": "v", "EMPTY": "", "ODD": "$SET '\"} #"}
 NAMES = (*OUTSIDE, "UNSET", "V0")

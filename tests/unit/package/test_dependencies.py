@@ -10,7 +10,8 @@ from importlib.metadata import packages_distributions
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from tests.unit.test_layers import OURS, ROOT, imports, sources
+from tests.support.paths import ROOT
+from tests.unit.import_graph import OURS, imports, sources
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 PRODUCT = {*OURS, "shoal"}

@@ -12,6 +12,7 @@ import pytest
 from cli.command_table import COMMANDS
 from cli.main import shoal
 from package import manual
+from tests.support.paths import ROOT
 
 
 def commands(command: click.Command, path: str) -> Iterator[tuple[str, list[str]]]:
@@ -49,9 +50,9 @@ def test_a_man_page_shows_text_as_it_is() -> None:
 
 def test_the_reference_is_current(tmp_path: Path) -> None:
     """In a new process, because a click command keeps the help option of its first context."""
-    root, fresh = Path(__file__).parents[3], tmp_path / "commands.md"
+    fresh = tmp_path / "commands.md"
     subprocess.run(
-        [sys.executable, "-m", "package.manual", "markdown", fresh], cwd=root, check=True
+        [sys.executable, "-m", "package.manual", "markdown", fresh], cwd=ROOT, check=True
     )
-    stored = root / "docs/reference/commands.md"
+    stored = ROOT / "docs/reference/commands.md"
     assert stored.read_text() == fresh.read_text(), "run: make reference"

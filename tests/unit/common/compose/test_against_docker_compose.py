@@ -1,12 +1,9 @@
 """Checks that `docker compose` reads the same files in the same way."""
 
 import subprocess
-import sys
-from pathlib import Path
 
+from tests.support.paths import COMPOSE
 from tests.unit.common.compose.conftest import Directory
-
-COMPOSE = Path(sys.executable).parent / "docker-compose"
 
 # Settings of a service in the first file, and in the second.
 MERGED = [

@@ -9,14 +9,11 @@ from msgspec.structs import replace
 
 from common.model import routes
 from common.model.attachment import ContainerAttachment
-from common.model.base import Object
 from common.model.cluster import NODE_POOL, node_room
-from common.model.network import Network
 from common.model.node import Node, NodeStatus, Role
 from common.model.service import EndpointSpec, Service
 from common.model.task import NetworkAttachmentConfig, Task, TaskState, TaskStatus
 from manager.allocator import allocator
-from manager.allocator.allocator import Allocator
 from manager.allocator.host_networks import host_networks
 from manager.allocator.port_allocator import DYNAMIC_FIRST, DYNAMIC_LAST
 from manager.allocator.vni import VNI_FIRST
@@ -24,50 +21,7 @@ from manager.store.change import Event
 from manager.store.store import Store
 from manager.store.view import ENTRY_CHANGES_MAX
 from tests.support import build
-from tests.support.loops import Loops
-from tests.support.memory_proposer import memory_store
-
-
-class World:
-    """A store with an allocator. `put` writes an object, and lets the allocator finish."""
-
-    def __init__(self) -> None:
-        self.store: Store = memory_store()
-        self.loops = Loops(self.store, Allocator())
-
-    def new_leader(self) -> None:
-        self.loops = Loops(self.store, Allocator())
-
-    async def put(self, *objects: Object) -> None:
-        await self.store.update(lambda tx: [tx.put(object) for object in objects])
-        await self.loops.settle()
-
-    async def delete(self, *objects: Object) -> None:
-        def write(tx: Any) -> None:
-            for object in objects:
-                tx.delete(type(object), object.id)
-
-        await self.store.update(write)
-        await self.loops.settle()
-
-    async def end(self, task: Task, state: TaskState = TaskState.SHUTDOWN) -> None:
-        found = self.task(task.id)
-        await self.put(replace(found, status=replace(found.status, state=state)))
-
-    def task(self, id: str) -> Task:
-        found = self.store.view().get(Task, id)
-        assert found is not None
-        return found
-
-    def service(self, id: str) -> Service:
-        found = self.store.view().get(Service, id)
-        assert found is not None
-        return found
-
-    def network(self, id: str) -> Network:
-        found = self.store.view().get(Network, id)
-        assert found is not None
-        return found
+from tests.unit.manager.allocator.world import World
 
 
 @pytest.fixture

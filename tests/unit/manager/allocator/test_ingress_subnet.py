@@ -4,7 +4,7 @@ from msgspec.structs import replace
 
 from common.model.node import NodeStatus
 from tests.support import build
-from tests.unit.manager.allocator.test_allocator_loop import World
+from tests.unit.manager.allocator.world import World
 
 
 async def test_the_subnet_for_published_ports_stays_taken_when_a_new_node_is_removed() -> None:

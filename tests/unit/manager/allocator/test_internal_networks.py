@@ -7,7 +7,7 @@ from common.model.service import EndpointSpec
 from common.model.task import TaskState
 from manager.specs.task_dirty import is_dirty
 from tests.support import build
-from tests.unit.manager.allocator.test_allocator_loop import World
+from tests.unit.manager.allocator.world import World
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from manager.control.chunked import finish
 from manager.orchestrator.garbage_collector import PAUSE, PERIOD, GarbageCollector
 from tests.support import build
 from tests.unit.manager.api.conftest import World
-from tests.unit.manager.api.test_secrets_api import KEY, using
+from tests.unit.manager.api.secret_specs import KEY, using
 
 NOW = dt.datetime(2026, 1, 1, tzinfo=dt.UTC)
 

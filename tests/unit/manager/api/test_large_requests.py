@@ -18,7 +18,7 @@ from node.api.cluster.services import ServiceRoutes
 from node.api.cluster.tasks import TaskRoutes
 from tests.support import build
 from tests.unit.manager.api.conftest import World
-from tests.unit.manager.api.test_stacks_api import shop, web
+from tests.unit.manager.api.stack_specs import shop, web
 
 pytestmark = pytest.mark.real_time
 

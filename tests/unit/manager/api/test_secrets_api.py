@@ -6,20 +6,10 @@ from msgspec.structs import replace
 from common.errors import Conflict, Invalid, NotFound, ShoalError
 from common.model.base import to_builtins
 from common.model.secret import SECRET_BYTES_MAX, ConfigSpec, Driver, SecretSpec
-from common.model.service import ServiceSpec
-from common.model.task import ContainerSpec, FileTarget, SecretReference
 from common.model.volume import VolumeSecret
 from tests.support import build
 from tests.unit.manager.api.conftest import World
-
-KEY = SecretSpec(name="key", data=b"sesame")
-
-
-def using(secret_id: str, image: str = "web:1") -> ServiceSpec:
-    """Return the spec of a service that uses a secret."""
-    reference = SecretReference(secret_id=secret_id, secret_name="key", file=FileTarget(name="key"))
-    container = ContainerSpec(image=image, secrets=(reference,))
-    return build.service(container_spec=container).spec
+from tests.unit.manager.api.secret_specs import KEY, using
 
 
 async def test_a_secret_is_found_by_name_id_and_beginning_of_the_id(world: World) -> None:

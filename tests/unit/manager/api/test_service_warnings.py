@@ -7,18 +7,18 @@ import pytest
 from msgspec.structs import replace
 
 from common.model import extension_labels
-from common.model.mounts import DriverConfig, Mount, VolumeOptions
+from common.model.mounts import Mount
 from common.model.service import Service, UpdateConfig
 from common.model.task import ContainerSpec, TaskState
 from manager.api.service_warnings import warnings
 from manager.specs.revisions import with_revision
 from tests.support import build
 from tests.unit.manager.api.conftest import World
+from tests.unit.manager.api.stack_specs import ON_A_SERVER
 
 STACK = {extension_labels.STACK: "shop"}
 ROUTED = STACK | {extension_labels.ROUTE: "shop.test:80"}
 MEDIA = Mount(type="volume", source="media", target="/media")
-ON_A_SERVER = VolumeOptions(driver_config=DriverConfig(options={"type": "nfs"}))
 
 
 def web(image: str = "web:1", mount: Mount = MEDIA, **settings: Any) -> Service:

@@ -17,7 +17,7 @@ from common.errors import Conflict, Invalid, NotFound, NotSupported
 from common.model import extension_labels
 from common.model.image import RegistryAuth
 from common.model.mounts import Mount
-from common.model.network import Network, NetworkSpec
+from common.model.network import Network
 from common.model.secret import ConfigSpec, Secret, SecretSpec
 from common.model.service import (
     GlobalService,
@@ -28,30 +28,14 @@ from common.model.service import (
     UpdateConfig,
 )
 from common.model.stack import StackSpec
-from common.model.task import ContainerSpec, FileTarget, PortConfig, SecretReference, TaskState
+from common.model.task import ContainerSpec, PortConfig, TaskState
 from common.model.volume import VolumeSecret
 from manager.volume_backups.backup_spec import backup_job
 from manager.volume_rules.users import are_twins
 from node.api.cluster.stacks import StackRoutes
 from tests.support import build
 from tests.unit.manager.api.conftest import World
-
-KEY = SecretSpec(name="s_key", data=b"one")
-NET = NetworkSpec(name="s_net")
-
-
-def web(name: str = "s_web", image: str = "web:1", *, port: int = 0, **more: str) -> ServiceSpec:
-    """Return a service on the stack's network, with the stack's secret."""
-    file = SecretReference(secret_id="", secret_name="s_key", file=FileTarget(name="key"))
-    container = ContainerSpec(image=image, secrets=(file,))
-    ports = (PortConfig(target_port=80, published_port=port),) if port else ()
-    task = build.task_spec(container_spec=container, networks=("s_net",))
-    return build.service(name, task=task, ports=ports, labels=more or None).spec
-
-
-def shop(*services: ServiceSpec, **more: object) -> StackSpec:
-    base = StackSpec(name="s", services=services, networks=(NET,), secrets=(KEY,), source="file")
-    return replace(base, **more)
+from tests.unit.manager.api.stack_specs import KEY, NET, shop, web
 
 
 async def deployed(world: World, spec: StackSpec) -> list[str]:

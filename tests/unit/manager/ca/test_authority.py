@@ -6,7 +6,6 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from common.crypto.csr import new_csr
 from common.crypto.tls import Credentials, Identity, fingerprint, inspect
 from common.errors import Forbidden, Invalid, Unavailable
 from common.ids import Ids
@@ -23,16 +22,14 @@ from common.model.node import (
 )
 from common.protocol.ca import IssueRequest, RenewRequest
 from common.protocol.dispatcher import Hello
-from manager.ca import certificates, join_tokens
+from manager.ca import join_tokens
 from manager.ca.authority import Authority
 from manager.dispatcher.node_status import set_ready
 from manager.store.store import Store, Tx
 from tests.support.inline import run_inline
+from tests.unit.manager.ca.sample_root import KEY, NOW, REQUEST, ROOT
 
-NOW = dt.datetime.now(dt.UTC)
 RNG = random.Random(1)
-ROOT = certificates.new_root("c" * 25, NOW)
-KEY, REQUEST = new_csr()
 
 
 class FixedClock:

@@ -18,7 +18,7 @@ from tests.support.boulder import UNPAUSE, Boulder, id_of
 from tests.support.certificates import Authority
 from tests.support.internet import serving
 from tests.support.memory_proposer import LoopClock
-from tests.unit.manager.certificates.test_issuer import APP, World
+from tests.unit.manager.certificates.world import APP, World
 
 CAA = "CAA record for app.test prevents issuance"
 

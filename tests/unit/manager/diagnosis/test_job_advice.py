@@ -5,7 +5,7 @@ import datetime as dt
 import pytest
 
 from common.model.task import TaskState
-from tests.unit.manager.diagnosis.test_remedies import (
+from tests.unit.manager.diagnosis.situations import (
     CURED,
     WEB,
     cause,

@@ -4,7 +4,7 @@ from msgspec.structs import replace
 
 from common.model.node import LostPath, NodeChecks, NodeState
 from tests.support import build
-from tests.unit.manager.diagnosis.test_problems import problems
+from tests.unit.manager.diagnosis.stored_problems import problems
 
 
 def losing(name, other, largest=0):

@@ -20,19 +20,8 @@ from manager.diagnosis.problems import all_problems, manager_problems
 from manager.history.timeline import Timeline
 from tests.support import build
 from tests.support.memory_proposer import START, memory_store
+from tests.unit.manager.diagnosis.stored_problems import problems
 from worker.proxy import port_wait
-
-
-async def problems(*objects, managers=()):
-    store = memory_store()
-    timeline = Timeline()
-    with store.watch() as watcher:
-        await store.update(lambda tx: [tx.put(item) for item in objects])
-        for event in watcher.take():
-            timeline.observe(event)
-    found = all_problems(store.view(), managers, timeline)
-    await store.close()
-    return found
 
 
 async def test_a_healthy_cluster_has_no_problems():

@@ -2,52 +2,33 @@
 
 import msgspec
 import pytest
-from aiohttp.test_utils import TestServer
 from msgspec.structs import replace
 
 from common import generic_resources
 from common.model.node import Availability, EngineDescription, EnginePlugin, Node, VolumeInventory
-from common.model.task import Platform, TaskState, TaskStatus
+from common.model.task import Platform, TaskState
 from manager.diagnosis.placement_advice import ADVISERS
 from manager.history.timeline import TimelineEntry
 from manager.scheduler.filters import Need
-from node.api.app import make_app
 from tests.support import build
-from tests.support.api_daemon import api_daemon
-from tests.support.memory_proposer import LoopClock
-from tests.unit.manager.diagnosis.cluster import Cluster
+from tests.unit.manager.diagnosis.situations import (
+    CURED,
+    WEB,
+    cause,
+    cluster,
+    down,
+    fails,
+    image,
+    said,
+    ways,
+)
+
+__all__ = ["cluster"]
 
 pytestmark = pytest.mark.real_time  # the command line runs in a thread, and uses a socket
 
-WEB = "service create --name web"
 DB = "service create --name db"
 DATA = "--mount type=volume,source=data,target=/data"
-# These commands only show something.
-SHOWING = ("why ", "service logs ", "service ps ", "volume homes", "top")
-MOVING = "volume move "  # needs real nodes: tests/integration/test_remedies.py
-
-
-@pytest.fixture
-async def cluster(tmp_path, monkeypatch):
-    async with api_daemon(tmp_path, monkeypatch) as daemon, TestServer(make_app(daemon)) as server:
-        cluster = Cluster(daemon, f"tcp://127.0.0.1:{server.port}")
-        monkeypatch.setattr(LoopClock, "now", lambda _: cluster.now)
-        await cluster.begin()
-        yield cluster
-
-
-def fails(error, when=lambda task: True, state=TaskState.FAILED):
-    """Return a step after which the tasks for which `when` is true end with `error`."""
-
-    async def step(cluster):
-        cluster.outcome = lambda task: TaskStatus(state=state, err=error) if when(task) else None
-        await cluster.put()
-
-    return step
-
-
-def down(name):
-    return lambda cluster: cluster.power(name, on=False)
 
 
 def put(*objects):
@@ -58,11 +39,6 @@ def describe(name, **description):
     return lambda cluster: cluster.describe(name, **description)
 
 
-def image(name):
-    return lambda task: task.spec.container_spec.image.startswith(name)
-
-
-CURED = fails("", lambda task: False)
 GPU = replace(
     build.node().description.resources, generic_resources=(generic_resources.counted("gpu", 1),)
 )
@@ -343,28 +319,6 @@ SITUATIONS = {
         1,
     ),
 }
-
-
-async def cause(cluster, steps):
-    await cluster.begin()
-    for step in steps:
-        await (cluster.run(step) if isinstance(step, str) else step(cluster))
-
-
-def ways(problem):
-    """Return the commands of each way out that changes something."""
-    found = [[]]
-    for part in problem["RemedyParts"]:
-        if part.get("Separates"):
-            found.append([])
-        elif part.get("Command", [""])[0] == "shoal":
-            found[-1].append(part["Text"].removeprefix("shoal "))
-    changing = ([line for line in way if not line.startswith((*SHOWING, MOVING))] for way in found)
-    return [way for way in changing if way]
-
-
-def said(problem):
-    return " | ".join((problem["Text"], *problem["Reasons"], problem["Remedy"]))
 
 
 @pytest.mark.parametrize("name", SITUATIONS)

@@ -4,7 +4,6 @@ import ast
 import random
 import re
 import shlex
-from pathlib import Path
 from types import SimpleNamespace
 
 import msgspec
@@ -21,8 +20,9 @@ from common.model.task import TaskState
 from manager.diagnosis.every_problem import other_problems
 from manager.diagnosis.problems import all_problems
 from tests.support import build
+from tests.support.paths import ROOT
 from tests.unit.manager.diagnosis.cluster import Cluster
-from tests.unit.manager.diagnosis.test_remedies import fails
+from tests.unit.manager.diagnosis.situations import fails
 
 MARK = "zq7"
 PIECES = (
@@ -174,7 +174,7 @@ def test_an_f_string_cannot_turn_a_command_into_text():
 
 
 def test_no_remedy_has_a_command_in_a_string():
-    root = Path(__file__).parents[4] / "manager"
+    root = ROOT / "manager"
     others = "volume_rules/hazards.py", "certificates/remedies.py", "certificates/visits.py"
     written = [
         (path.name, one.value)

@@ -6,7 +6,7 @@ from common.model.mounts import Mount
 from common.model.node import Node, Role
 from manager.backups.coverage import uncovered
 from tests.unit.manager.local_volumes.disks import NODES, Disks, other
-from tests.unit.manager.local_volumes.test_ordinary_stacks import CERTS, start_with
+from tests.unit.manager.local_volumes.scenarios import CERTS, start_with
 
 
 async def test_a_move_says_first_that_a_directory_stays(disks: Disks) -> None:

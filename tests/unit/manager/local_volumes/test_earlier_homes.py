@@ -7,19 +7,8 @@ import pytest
 from common.model.extension_labels import STACK, VOLUMES
 from common.model.node import Node, NodeState, VolumeInventory
 from common.model.volume import VolumeHome, VolumeRecord
-from tests.support import build
 from tests.unit.manager.local_volumes.disks import NODES, Disks
-
-
-async def work_as(disks: Disks, **release: str) -> None:
-    await disks.world.put(build.cluster(waits_for_homes=True, **release))
-    await disks.rest()
-
-
-async def as_earlier_release(disks: Disks) -> None:
-    await work_as(disks, release="0.3.0")
-    for node in NODES:
-        await disks.connect(node)
+from tests.unit.manager.local_volumes.scenarios import as_earlier_release, work_as
 
 
 @pytest.mark.parametrize("seed", range(25))

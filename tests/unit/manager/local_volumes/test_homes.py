@@ -33,7 +33,8 @@ from tests.support import build
 from tests.support.fake_agents import until
 from tests.support.memory_proposer import LoopClock, MemoryProposer
 from tests.unit.manager.local_volumes.disks import NODES, Disks, other
-from tests.unit.manager.volume_backups.test_backups import HOURLY, backup_template
+from tests.unit.manager.local_volumes.scenarios import with_backups
+from tests.unit.manager.volume_backups.job_cluster import HOURLY
 
 DOWN, READY = NodeState.DOWN, NodeState.READY
 BY_SLOT = "d-{{.Task.Slot}}"
@@ -57,11 +58,6 @@ def ends_a_deployment(disks: Disks, service: Service) -> bool:
     found = [of_service(view, view.get(Service, service.id), start)]
     looks = (setbacks.look(found, start + dt.timedelta(seconds=s)) for s in (0, 60))
     return [failure is not None for failure in looks] == [False, True]
-
-
-async def with_backups(disks: Disks, *volumes: str, **more) -> Service:
-    await disks.world.services.create(backup_template(**{"shoal.backup.restore": "restore"}))
-    return await disks.create("db", *volumes, labels=HOURLY, **more)
 
 
 @pytest.mark.parametrize("cluster", ["new", "0.3.0", "0.2.0"])

@@ -6,7 +6,7 @@ from common.model.node import Availability, Node
 from common.protocol.local_volumes import SWAP, ReportedVolume, VolumeMark
 from manager.volume_rules.reports import wanted_mark
 from tests.unit.manager.local_volumes.disks import NODES, Disks, other
-from tests.unit.manager.local_volumes.test_homes import with_backups
+from tests.unit.manager.local_volumes.scenarios import with_backups
 
 
 def kept(disks: Disks) -> set[tuple[str, str]]:

@@ -7,35 +7,26 @@ from common.errors import Conflict
 from common.model.extension_labels import SCHEDULE, STACK, VOLUMES
 from common.model.mounts import Mount
 from common.model.node import Availability, Node, NodeState
-from common.model.service import ReplicatedJob, ReplicatedService, Service, ServiceMode
+from common.model.service import ReplicatedJob, ReplicatedService, ServiceMode
 from common.model.task import ContainerSpec, RestartPolicy, TaskState
 from common.model.volume import VolumeRecord
 from manager.api import service_warnings
-from manager.diagnosis.problems import all_problems
 from manager.dry_run.planner import Planner
 from manager.local_volumes import removal
 from tests.support import build
 from tests.support.memory_proposer import LoopClock
 from tests.unit.manager.local_volumes.disks import NODES, Disks, other
-from tests.unit.manager.local_volumes.test_homes import with_backups
+from tests.unit.manager.local_volumes.scenarios import (
+    DIRECTORY,
+    SHOP,
+    reasons,
+    start,
+    warnings,
+    with_backups,
+)
 from worker.volumes.mark_file import UNREADABLE
 
 DOWN, READY = NodeState.DOWN, NodeState.READY
-SHOP = {STACK: "shop"}
-DIRECTORY = Mount(type="bind", source="/srv/db", target="/data")
-
-
-async def start(disks: Disks, name: str, mount=None, image="postgres:16", **more) -> Service:
-    mounts = (mount or Mount(source="data", target="/data"),)
-    made = await disks.world.create(
-        name, container_spec=ContainerSpec(image=image, mounts=mounts), **more
-    )
-    await disks.rest()
-    return made
-
-
-def warnings(disks: Disks, service: Service) -> str:
-    return "\n".join(disks.world.services.warnings(service.id))
 
 
 @pytest.mark.parametrize("image", ["postgres:16", "postgres:17", "docker.io/library/postgres"])
@@ -139,11 +130,6 @@ async def test_backups_of_replicas_come_from_the_home(disks: Disks) -> None:
     job = disks.world.services.get("db-backup")
     assert f"node.id in ({home})" in job.spec.task_template.placement.constraints
     assert f"its backups have only the files on {home}" in reasons(disks, db)
-
-
-def reasons(disks: Disks, service: Service) -> list[str]:
-    found = all_problems(disks.world.store.view(), [], [])
-    return [reason for problem in found if problem.id == service.id for reason in problem.reasons]
 
 
 async def test_a_move_is_remembered_after_the_old_copy_is_removed(disks: Disks) -> None:

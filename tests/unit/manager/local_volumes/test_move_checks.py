@@ -9,7 +9,7 @@ from common.model.task import Task, TaskState
 from common.protocol.local_volumes import OFFER
 from manager.specs.backup_names import backup_name
 from tests.unit.manager.local_volumes.disks import Disks, other
-from tests.unit.manager.local_volumes.test_homes import with_backups
+from tests.unit.manager.local_volumes.scenarios import with_backups
 
 
 async def test_a_move_is_refused_if_another_volume_of_the_service_is_lost(disks: Disks) -> None:

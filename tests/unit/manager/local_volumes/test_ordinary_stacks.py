@@ -15,25 +15,19 @@ from manager.restores.request import RestoreRequest
 from manager.scheduler.scheduler import Scheduler
 from tests.support.fake_agents import Leader
 from tests.unit.manager.local_volumes.disks import NODES, Disks, other
-from tests.unit.manager.local_volumes.test_earlier_homes import as_earlier_release, work_as
-from tests.unit.manager.local_volumes.test_homes import with_backups
-from tests.unit.manager.local_volumes.test_lost_data import (
+from tests.unit.manager.local_volumes.scenarios import (
+    CERTS,
     DIRECTORY,
     SHOP,
+    as_earlier_release,
     reasons,
     start,
+    start_with,
     warnings,
+    with_backups,
+    work_as,
 )
-from tests.unit.manager.volume_backups.test_backups import HOURLY, backup_template
-
-CERTS = Mount(type="bind", source="/srv/certs", target="/certs")
-
-
-async def start_with(disks: Disks, name: str, *mounts: Mount, **more) -> Service:
-    container = ContainerSpec(image="search:1", mounts=mounts)
-    made = await disks.world.create(name, container_spec=container, labels=SHOP, **more)
-    await disks.rest()
-    return made
+from tests.unit.manager.volume_backups.job_cluster import HOURLY, backup_template
 
 
 async def test_a_renamed_global_database_waits_until_the_old_one_has_stopped(disks: Disks) -> None:

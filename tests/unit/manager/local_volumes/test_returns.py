@@ -19,8 +19,8 @@ from manager.restores.request import RestoreRequest
 from manager.specs.task_dirty import constraints
 from manager.volume_rules.old_copies import OldCopies
 from tests.unit.manager.local_volumes.disks import Disks, other
-from tests.unit.manager.local_volumes.test_homes import with_backups
-from tests.unit.manager.local_volumes.test_volume_moves import Moving, moving, said_by
+from tests.unit.manager.local_volumes.move_cluster import Moving, moving, said_by
+from tests.unit.manager.local_volumes.scenarios import with_backups
 
 __all__ = ["moving"]
 

@@ -8,10 +8,9 @@ from common.model.mounts import Mount, VolumeOptions
 from common.model.node import Availability, NodeState
 from common.model.service import Service
 from common.model.task import ContainerSpec
-from tests.unit.manager.api.test_service_warnings import ON_A_SERVER
+from tests.unit.manager.api.stack_specs import ON_A_SERVER
 from tests.unit.manager.local_volumes.disks import Disks
-from tests.unit.manager.local_volumes.test_earlier_homes import as_earlier_release, work_as
-from tests.unit.manager.local_volumes.test_lost_data import warnings
+from tests.unit.manager.local_volumes.scenarios import as_earlier_release, warnings, work_as
 
 PG = "/var/lib/postgresql/data"
 SAME, TWO, NONE = ("shop", "shop"), ("shop", "blog"), ("", "")

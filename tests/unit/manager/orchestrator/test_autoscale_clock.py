@@ -6,7 +6,7 @@ import datetime as dt
 from msgspec.structs import replace
 
 from common.model.service import AutoscaleStatus
-from tests.unit.manager.orchestrator.test_autoscale import (
+from tests.unit.manager.orchestrator.fake_load import (
     Load,
     autoscale_labels,
     load,

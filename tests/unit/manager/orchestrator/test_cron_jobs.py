@@ -2,40 +2,25 @@
 
 import asyncio
 import datetime as dt
-import random
 from collections import Counter
-from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
 from common.errors import Invalid
-from common.ids import Ids
 from common.model import extension_labels
 from common.model.node import Availability, NodeState
-from common.model.service import JobStatus, ReplicatedJob, Service, ServiceMode
-from common.model.task import RestartPolicy, Task, TaskState
-from manager.orchestrator.cron_jobs import CronJobs
+from common.model.service import ReplicatedJob, Service, ServiceMode
+from common.model.task import RestartPolicy, TaskState
 from manager.orchestrator.reconcile_state import has_completed
 from tests.support import build
-from tests.support.fake_agents import Leader, until
+from tests.support.fake_agents import until
 from tests.support.memory_proposer import LoopClock
 from tests.unit.manager.orchestrator.conftest import World
+from tests.unit.manager.orchestrator.cron_cluster import MINUTE, status, unfinished, world
 
-MINUTE = 60.0
-
-
-@pytest.fixture
-async def world(world: World) -> AsyncIterator[World]:
-    """Start a cluster with the loop for scheduled jobs, at the beginning of a minute."""
-    await world.leader.kill()
-    world.leader = Leader(world.store, Ids(random.Random(2)), lambda: [CronJobs()])
-    now = LoopClock().now()
-    await asyncio.sleep(MINUTE - now.second - now.microsecond / 1e6 + 0.5)
-    world.leader.start()
-    yield world
-    await world.leader.kill()
+__all__ = ["world"]
 
 
 async def job(world: World, every: str = "* * * * *", **more: Any) -> Service:
@@ -51,20 +36,10 @@ async def job(world: World, every: str = "* * * * *", **more: Any) -> Service:
     return await world.services.create(replace(spec, mode=mode))
 
 
-def status(world: World, service: Service) -> JobStatus:
-    found = world.services.get(service.id).job_status
-    assert found is not None
-    return found
-
-
 def runs(world: World) -> dict[int, int]:
     """Return the number of completed tasks of each run."""
     done = [task for task in world.tasks() if has_completed(task)]
     return dict(Counter(task.job_iteration.index for task in done if task.job_iteration))
-
-
-def unfinished(world: World) -> list[Task]:
-    return [task for task in world.tasks() if task.status.state <= TaskState.RUNNING]
 
 
 def unfinished_by_run(world: World) -> dict[int, int]:

@@ -16,7 +16,7 @@ from manager.access.allow_list import beyond_service
 from manager.volume_backups.backup_spec import backup_job
 from tests.support import build
 from tests.unit.manager.orchestrator.conftest import World
-from tests.unit.manager.orchestrator.test_cron_jobs import status, unfinished, world
+from tests.unit.manager.orchestrator.cron_cluster import status, unfinished, world
 
 __all__ = ["world"]
 

@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.paths import DATA
 from tests.support.raft_script import rewrite
 
-DIRECTORY = Path(__file__).resolve().parents[3] / "data" / "raft"
+DIRECTORY = DATA / "raft"
 SCRIPTS = sorted(DIRECTORY.glob("*.txt"))
 
 

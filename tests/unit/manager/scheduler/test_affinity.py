@@ -17,7 +17,7 @@ from manager.scheduler.nodeset import NodeSet
 from manager.scheduler.placement import place
 from manager.scheduler.rebalance import moves
 from tests.support import build
-from tests.unit.manager.scheduler.test_scheduler_loop import World, nodes
+from tests.unit.manager.scheduler.world import World, nodes
 
 ZONE = "node.labels.zone"
 NEAR, APART = extension_labels.NEAR, extension_labels.APART

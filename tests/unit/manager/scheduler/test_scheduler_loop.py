@@ -1,19 +1,16 @@
 """Tests the scheduler with a store: which nodes tasks get, and why they wait."""
 
-import asyncio
 import datetime as dt
 from collections import Counter
-from collections.abc import Iterable
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
 from common import generic_resources as generic
-from common.model.base import Object, Version
+from common.model.base import Version
 from common.model.mounts import DriverConfig, Mount, VolumeOptions
 from common.model.node import Availability, Node, NodeDescription, NodeState, NodeStatus
-from common.model.service import Service
 from common.model.task import (
     ContainerSpec,
     LogDriver,
@@ -26,83 +23,15 @@ from common.model.task import (
 )
 from manager.scheduler.nodeinfo import NodeInfo
 from manager.scheduler.scheduler import Scheduler
-from manager.store.store import Tx
 from tests.support import build
-from tests.support.loops import Loops
-from tests.support.memory_proposer import memory_store
+from tests.unit.manager.scheduler.world import World, nodes
 
 GIB = build.GIB
-
-
-class World:
-    """A store with a scheduler. `put` writes objects, and lets the scheduler finish."""
-
-    def __init__(self) -> None:
-        self.store = memory_store()
-        self.loops = Loops(self.store, Scheduler())
-
-    def new_leader(self) -> None:
-        self.loops = Loops(self.store, Scheduler())
-
-    async def put(self, *objects: Object) -> None:
-        await self.store.update(lambda tx: [tx.put(object) for object in objects])
-        await self.loops.settle()
-
-    async def delete(self, *objects: Object) -> None:
-        def write(tx: Tx) -> None:
-            for object in objects:
-                tx.delete(type(object), object.id)
-
-        await self.store.update(write)
-        await self.loops.settle()
-
-    async def run(self, service: Service, slots: Iterable[int] = (1,), **more: Any) -> None:
-        """Create tasks in the state in which the allocator leaves them."""
-        more.setdefault("state", TaskState.PENDING)
-        await self.put(*(build.task(service, slot=slot, **more) for slot in slots))
-
-    async def end(self, id: str, state: TaskState = TaskState.FAILED) -> None:
-        task = self.task(id)
-        await self.put(replace(task, status=replace(task.status, state=state)))
-        if task.desired_state is TaskState.RUNNING:  # the orchestrator answers, with no replacement
-            await self.put(replace(self.task(id), desired_state=TaskState.SHUTDOWN))
-
-    async def pass_time(self, time: dt.timedelta) -> None:
-        await asyncio.sleep(time.total_seconds())
-        await self.loops.settle()
-
-    def task(self, id: str) -> Task:
-        found = self.store.view().get(Task, id)
-        assert found is not None
-        return found
-
-    def where(self, service: Service, slot: int = 1) -> str:
-        """Return the node of a task, or "" if it has none."""
-        return self.task(f"task-{service.spec.name}-{slot}").node_id
-
-    def why(self, service: Service, slot: int = 1) -> str:
-        """Return the reason why a task waits."""
-        return self.task(f"task-{service.spec.name}-{slot}").status.err
-
-    def spread(self, service: Service) -> dict[str, int]:
-        """Return the number of running tasks of a service by node."""
-        tasks = self.store.view().find(Task, service_id=service.id)
-        return dict(
-            Counter(
-                task.node_id
-                for task in tasks
-                if task.node_id and task.status.state <= TaskState.RUNNING
-            )
-        )
 
 
 @pytest.fixture
 def world() -> World:
     return World()
-
-
-def nodes(count: int, **more: Any) -> list[Node]:
-    return [build.node(f"n{number}", **more) for number in range(1, count + 1)]
 
 
 async def test_six_replicas_on_three_nodes_are_two_on_each_node(world: World) -> None:

@@ -9,7 +9,7 @@ from common.model.node import NodeState
 from common.model.task import TaskState
 from manager.scheduler.vacancies import HOLD_MAX
 from tests.support import build
-from tests.unit.manager.scheduler.test_scheduler_loop import World, nodes
+from tests.unit.manager.scheduler.world import World, nodes
 
 
 @pytest.fixture

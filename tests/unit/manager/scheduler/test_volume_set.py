@@ -9,7 +9,7 @@ from common.model.volume import ClusterVolume, PublishState
 from manager.scheduler.scheduler import CROWDED_OUT
 from manager.scheduler.volume_set import LINGER, Use, Users, VolumeSet, can_have
 from tests.support import build
-from tests.unit.manager.scheduler.test_scheduler_loop import World
+from tests.unit.manager.scheduler.world import World
 
 
 @pytest.fixture

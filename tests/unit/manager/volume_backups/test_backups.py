@@ -2,94 +2,45 @@
 
 import asyncio
 import contextlib
-import random
-from collections.abc import AsyncIterator
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
 from common.errors import Conflict, Invalid
-from common.ids import Ids
 from common.model.cluster import Cluster
 from common.model.extension_labels import DEPENDS_ON, NEAR, STACK
 from common.model.mounts import DriverConfig, Mount, VolumeOptions
 from common.model.node import Node
 from common.model.service import (
     GlobalJob,
-    ReplicatedJob,
     Service,
     ServiceMode,
-    ServiceSpec,
 )
 from common.model.task import ContainerSpec, TaskState
-from common.protocol.exec import ExecRequest
-from manager import leader_loops
 from manager.diagnosis.problems import all_problems
-from manager.orchestrator.cron_jobs import CronJobs
 from manager.specs import extensions
 from manager.specs.task_dirty import constraints
 from manager.store.store import View
-from manager.volume_backups.backup_jobs import BackupJobs
 from manager.volume_backups.backup_spec import restore_job
 from manager.volume_backups.before_commands import BeforeCommands
 from manager.volume_rules import changes
 from tests.support import build
 from tests.support.fake_agents import until
-from tests.support.memory_proposer import LoopClock, memory_store
-from tests.unit.manager.local_volumes.test_volume_moves import Moving
+from tests.support.memory_proposer import memory_store
+from tests.unit.manager.local_volumes.move_cluster import Moving
 from tests.unit.manager.orchestrator.conftest import World
+from tests.unit.manager.volume_backups.job_cluster import (
+    HOURLY,
+    Containers,
+    backup_template,
+    database_settings,
+    task_states,
+    wait_for_job,
+    world,
+)
 
-HOURLY = {"shoal.backup": "@hourly", "shoal.backup.by": "restic"}
-
-
-def backup_template(**labels: str) -> ServiceSpec:
-    """Return a job that runs only as a part of backups."""
-    container = ContainerSpec(
-        image="restic:1",
-        args=("backup", "/volumes"),
-        env=("RESTIC_REPOSITORY=s3:x",),
-        mounts=(Mount(type="bind", source="/keys", target="/keys"),),
-    )
-    return ServiceSpec(
-        name="restic",
-        labels=labels,
-        task_template=build.task_spec(container_spec=container, constraints=["node.role==manager"]),
-        mode=ServiceMode(replicated_job=ReplicatedJob(max_concurrent=0, total_completions=0)),
-    )
-
-
-def database_settings(**labels: str) -> dict[str, Any]:
-    mounts = (
-        Mount(type="volume", source="data", target="/var/lib/db"),
-        Mount(type="volume", target="/cache"),
-    )
-    container = ContainerSpec(image="db:1", mounts=mounts)
-    return {"labels": HOURLY | labels, "container_spec": container}
-
-
-@pytest.fixture
-async def world(full_world: World) -> AsyncIterator[World]:
-    """Start a cluster that also has the loops for scheduled jobs and backups."""
-    loops = [CronJobs(), BackupJobs(Ids(random.Random(6)))]
-    leading = leader_loops.lead(full_world.store, loops, LoopClock())
-    running = asyncio.get_running_loop().create_task(leading)
-    yield full_world
-    running.cancel()
-    with contextlib.suppress(asyncio.CancelledError):
-        await running
-
-
-async def wait_for_job(world: World, name: str = "db-backup") -> Service:
-    def is_there(view: View) -> bool:
-        return any(not one.pending_delete for one in view.find(Service, name=name))
-
-    return (await until(world.store, is_there, f"{name} is made")).find(Service, name=name)[0]
-
-
-def task_states(world: World, service: Service) -> list[TaskState]:
-    return [t.status.state for t in world.tasks(service.id)]
+__all__ = ["world"]
 
 
 async def test_a_backup_job_is_created_from_its_template(world: World) -> None:
@@ -179,30 +130,6 @@ async def test_a_service_has_no_backup_job_until_the_template_exists(world: Worl
     assert not world.store.view().find(Service, name="db-backup")
     await world.services.create(backup_template())
     assert await wait_for_job(world)
-
-
-class Containers:
-    """Plays containers in which commands run. `codes` are their exit codes; None: lost."""
-
-    def __init__(self, *codes: int | None, output: bytes = b"no such user\n") -> None:
-        self.codes = list(codes)
-        self.output = output
-        self.asked: list[tuple[str, tuple[str, ...]]] = []
-
-    def create(self, node_id: str, request: ExecRequest) -> Any:
-        self.asked.append((request.task_id, request.command))
-        output = [(2, self.output), None]
-
-        async def read() -> tuple[int, bytes] | None:
-            return output.pop(0)
-
-        async def close() -> None: ...
-
-        code = self.codes.pop(0)
-        error = "the connection to node n1 is lost" if code is None else ""
-        return SimpleNamespace(
-            start=lambda: None, read=read, close=close, exit_code=code, error=error
-        )
 
 
 async def test_a_backup_starts_only_after_its_command_has_succeeded(world: World) -> None:

@@ -10,7 +10,7 @@ from common.model.task import RestartPolicy, TaskState
 from common.model.volume import CopyState, VolumeCopy, VolumeRecord
 from tests.support import build
 from tests.unit.manager.orchestrator.conftest import World
-from tests.unit.manager.volume_backups.test_backups import (
+from tests.unit.manager.volume_backups.job_cluster import (
     backup_template,
     database_settings,
     task_states,

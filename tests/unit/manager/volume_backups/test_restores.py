@@ -28,8 +28,8 @@ from manager.volume_backups.before_commands import BeforeCommands
 from tests.support import build
 from tests.support.fake_agents import until
 from tests.support.memory_proposer import LoopClock
-from tests.unit.manager.local_volumes.test_volume_moves import Moving, said_by
-from tests.unit.manager.volume_backups.test_backups import (
+from tests.unit.manager.local_volumes.move_cluster import Moving, said_by
+from tests.unit.manager.volume_backups.job_cluster import (
     HOURLY,
     Containers,
     backup_template,

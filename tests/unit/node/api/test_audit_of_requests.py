@@ -14,6 +14,7 @@ import aiohttp
 import pytest
 from aiohttp import web
 
+from common.docker import docker_plugins
 from common.errors import Forbidden, Hidden, NotFound
 from common.model.audit import AuditPage, AuditRecord
 from common.model.base import to_json
@@ -24,9 +25,14 @@ from manager.store.tables import KINDS
 from node.api import app as api_app
 from node.api.audit import acts
 from tests.support.api_daemon import api_daemon
-from tests.unit.node.api import test_any_input as any_input
+from tests.unit.node.api.random_requests import (
+    BODIES,
+    create_objects,
+    refuse_connection,
+    send_random_request,
+)
 
-pytestmark = any_input.pytestmark
+pytestmark = [pytest.mark.real_time, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
 PLANTED = "hunter2"
 READS = {"/swarm/unlockkey", "/shoal/swarm/backup", "/shoal/backups/kit"} | {
@@ -58,8 +64,8 @@ async def _at_once(_: int) -> None: ...
 
 @contextlib.asynccontextmanager
 async def serving(directory: Path, patch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
-    patch.setattr(aiohttp.TCPConnector, "connect", any_input.refuse_connection)
-    patch.setattr(any_input.docker_plugins, "START_S", 0)
+    patch.setattr(aiohttp.TCPConnector, "connect", refuse_connection)
+    patch.setattr(docker_plugins, "START_S", 0)
     async with api_daemon(directory, patch) as daemon:
         runner = web.AppRunner(app := api_app.make_app(daemon))
         await runner.setup()
@@ -109,11 +115,11 @@ async def test_random_requests_that_change_the_store_are_recorded_there(
 
     rng, seen = random.Random(2), set[str]()
     async with serving(tmp_path, monkeypatch) as node:
-        await any_input.create_objects(node.session)
-        creating = [path for path in any_input.BODIES if path.endswith("/create")]
+        await create_objects(node.session)
+        creating = [path for path in BODIES if path.endswith("/create")]
         for path in creating * 25:
             before, count = ids(), len(node.records())
-            async with any_input.send_random_request(node.session, "POST", path, rng) as answer:
+            async with send_random_request(node.session, "POST", path, rng) as answer:
                 is_created = answer.status == 201
             assert (len(node.records()) > count) == is_created, path
             assert ids() - before <= {one.id for one in node.records()}

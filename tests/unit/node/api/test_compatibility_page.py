@@ -2,7 +2,6 @@
 
 import contextlib
 import re
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -13,8 +12,8 @@ from aiohttp.test_utils import make_mocked_request
 from common.config import DaemonConfig
 from common.errors import NotSupported
 from node.api.app import make_app
+from tests.support.paths import ROOT
 
-ROOT = Path(__file__).parents[4]
 REQUESTS = (ROOT / "tests/data/docker/requests.txt").read_text().splitlines()
 ROW = re.compile(r"^\| `([A-Z]+ /[^`]*)` \| (yes|no) \|", re.MULTILINE)
 LISTED = dict(ROW.findall((ROOT / "docs/compatibility.md").read_text()))

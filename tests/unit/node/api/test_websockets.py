@@ -10,7 +10,7 @@ from aiohttp import WSMsgType, web
 
 from common.errors import ShoalError
 from node.api.server import browser_requests, websocket
-from tests.unit.node.api.test_hijacked_connections import UppercaseProcess
+from tests.unit.node.api.fake_process import UppercaseProcess
 
 pytestmark = pytest.mark.real_time
 

@@ -5,7 +5,6 @@ import json
 import re
 import shutil
 import subprocess
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -20,6 +19,7 @@ from node.metrics.engine_metrics import network_metrics
 from node.metrics.prometheus_text import Metric, gauge, render
 from tests.support import build
 from tests.support.api_daemon import api_daemon
+from tests.support.paths import ROOT
 from tests.support.ports import free_port
 from worker.network.drift import Counts, Drift
 
@@ -174,7 +174,7 @@ def test_an_alert_fires(tmp_path, alert, series, cases):
         }
         for rows, n in cases.items()
     ]
-    rules, path = Path(__file__).parents[4] / "docs/monitoring/alerts.yml", tmp_path / "test.yml"
+    rules, path = ROOT / "docs/monitoring/alerts.yml", tmp_path / "test.yml"
     path.write_text(json.dumps({"rule_files": [str(rules)], "tests": tests}))
     subprocess.run(["promtool", "test", "rules", path], check=True)
 

@@ -22,7 +22,7 @@ from manager.dispatcher.requests.table import Requests
 from tests.support import build
 from tests.support.seeds import for_seeds
 from tests.support.virtual_time import VirtualTimeLoop
-from tests.unit.worker.logdrivers.test_forwarding import RECORD
+from tests.unit.worker.logdrivers.sample_container import RECORD
 from worker.agent import log_publisher
 from worker.agent.executor import EngineExecutor
 from worker.engine.logs import logs

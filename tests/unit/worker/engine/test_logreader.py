@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from common.clock import SystemClock
-from tests.unit.worker.logdrivers.test_forwarding import RECORD
+from tests.unit.worker.logdrivers.sample_container import RECORD
 from worker.engine.logs import reader as logreader
 from worker.engine.logs.logs import LogQuery, Logs, each
 from worker.engine.logs.reader import Reader

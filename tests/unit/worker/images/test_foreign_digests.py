@@ -10,8 +10,7 @@ from common.config import DaemonConfig
 from common.docker.image_reference import parse
 from common.errors import Invalid, NotFound
 from tests.support.registry import TestImage, layer
-from tests.unit.worker.images.test_several_platforms import OWN, serve
-from tests.unit.worker.images.test_shared_images import imported
+from tests.unit.worker.images.sample_images import OWN, imported, serve
 from worker.images.image_service import Images
 from worker.images.store.manifest import OCI_INDEX, OCI_MANIFEST
 

@@ -9,7 +9,7 @@ import pytest
 from common.config import DaemonConfig
 from common.errors import Unavailable
 from tests.support.registry import TestImage, layer
-from tests.unit.worker.images.test_several_platforms import OWN, serve
+from tests.unit.worker.images.sample_images import OWN, serve
 from worker.images.image_service import Images
 
 pytestmark = pytest.mark.real_time

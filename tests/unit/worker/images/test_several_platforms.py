@@ -8,14 +8,12 @@ import pytest
 
 from common.config import DaemonConfig
 from common.docker.image_reference import parse
-from tests.support.registry import TestImage, digest, index, layer
-from tests.unit.worker.images.test_shared_images import imported
+from tests.support.registry import TestImage, digest, layer
+from tests.unit.worker.images.sample_images import OTHER, OWN, imported, serve
 from worker.agent.task_images import TaskImages, registry_tag
 from worker.images.image_service import Images
-from worker.images.store.manifest import platform
 
 pytestmark = pytest.mark.real_time
-OWN, OTHER = platform().architecture, "s390x"
 
 
 @pytest.fixture
@@ -43,21 +41,6 @@ async def test_a_build_keeps_its_platforms_when_its_shared_name_expires(images: 
     await images.forget_shared([name.digest], lambda _: ())
     assert set(images.records()) == ids
     assert not images.has_name(name.key)
-
-
-def serve(images: Images, monkeypatch: pytest.MonkeyPatch, *offered: tuple[TestImage, str]) -> str:
-    """Let the tag 1 of each repository be an index of `offered`, and return its digest."""
-    files = {"1": index(*offered)}
-    files[digest(files["1"])] = files["1"]
-    for image, _ in offered:
-        files |= {**image.blobs, digest(image.manifest): image.manifest}
-    source = AsyncMock()
-    source.digest.return_value = ""
-    source.manifest.side_effect = lambda target: (digest(files[target]), files[target])
-    source.small_blob.side_effect = lambda blob: files[blob.digest]
-    source.download.side_effect = lambda blob, path, _: path.write_bytes(files[blob.digest])
-    monkeypatch.setattr(images, "_source", AsyncMock(return_value=source))
-    return digest(files["1"])
 
 
 async def test_a_pull_for_another_platform_leaves_tasks_their_image(

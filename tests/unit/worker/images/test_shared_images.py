@@ -1,7 +1,5 @@
 """Tests shared images between stores that read each other's files."""
 
-import io
-import tarfile
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -11,6 +9,7 @@ from common.config import DaemonConfig
 from common.docker.image_reference import parse
 from common.errors import Invalid, NotFound
 from common.model.image import RegistryAuth
+from tests.unit.worker.images.sample_images import imported
 from worker.images.image_service import Images
 from worker.images.shared_store import KEPT_S
 
@@ -29,16 +28,6 @@ async def images(tmp_path: Path) -> AsyncIterator[Images]:
 
 def no_node(*_: object):
     raise AssertionError("there is no other node")
-
-
-async def imported(images: Images, platform: str) -> str:
-    async def chunks() -> AsyncIterator[bytes]:
-        data = io.BytesIO()
-        with tarfile.open(fileobj=data, mode="w") as tar:
-            tar.addfile(tarfile.TarInfo(platform.replace("/", "-")))
-        yield data.getvalue()
-
-    return await images.archives.import_image(chunks(), "", platform=platform)
 
 
 async def test_a_manager_keeps_all_platforms_until_nothing_needs_them(images: Images) -> None:

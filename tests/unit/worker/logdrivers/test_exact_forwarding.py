@@ -22,7 +22,7 @@ from common.clock import SystemClock
 from common.model.container import REMOTE_LOG_DRIVERS
 from tests.support.seeds import for_seeds
 from tests.support.virtual_time import VirtualTimeLoop
-from tests.unit.worker.logdrivers.test_forwarding import RECORD
+from tests.unit.worker.logdrivers.sample_container import RECORD
 from worker.engine.logs import forwarder
 from worker.engine.logs.logs import Logs
 from worker.engine.model.container import Container, State

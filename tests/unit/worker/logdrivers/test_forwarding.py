@@ -14,28 +14,18 @@ from msgspec.structs import replace
 
 from common.clock import SystemClock
 from common.model.base import ZERO_TIME
-from common.model.container import ContainerConfig, HostConfig, LogConfig
+from common.model.container import HostConfig, LogConfig
 from tests.support.certificates import Authority
+from tests.unit.worker.logdrivers.sample_container import RECORD
 from worker.background_tasks import BackgroundTasks
 from worker.engine.logs.forwarder import Forwarder
 from worker.engine.logs.forwarding import Forwarding
 from worker.engine.logs.logs import Logs
 from worker.engine.logs.reader import Reader
-from worker.engine.model.container import Container, ContainerRecord, State
+from worker.engine.model.container import Container, State
 from worker.logdrivers.connection import Connection
 from worker.logdrivers.driver import load
 from worker.runtime import logfile
-
-RECORD = ContainerRecord(
-    id="c1",
-    name="web",
-    created_at=ZERO_TIME,
-    image_id="i",
-    config=ContainerConfig(),
-    host_config=HostConfig(),
-    path="sh",
-    args=(),
-)
 
 
 class LogServer:

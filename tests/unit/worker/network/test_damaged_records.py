@@ -9,7 +9,7 @@ import pytest
 from common.errors import Unavailable
 from common.model.network import NetworkSpec
 from tests.support.fake_kernel import FakeKernel
-from tests.unit.worker.network.test_killed import ADDRESS, NETWORK, OVERLAYS, join, networks
+from tests.unit.worker.network.sample_networks import ADDRESS, NETWORK, OVERLAYS, join, networks
 from worker.network import netns
 from worker.network.controller.controller import NetworkController
 from worker.network.model import Attachment, HostPort, SandboxSpec

@@ -10,7 +10,7 @@ import pytest
 
 from common.protocol.endpoint_table import NetworkChange
 from tests.support import dns_wire
-from tests.unit.worker.network.test_resolver import ROUND, SCOPES, WEB, NoUpstream, task
+from tests.unit.worker.network.sample_names import ROUND, SCOPES, WEB, NoUpstream, task
 from worker.network import netns
 from worker.network.dns import budget, message
 from worker.network.dns.resolver import Resolver

@@ -4,35 +4,33 @@ A step is a request to the kernel, or a write of a file.
 """
 
 import contextlib
-import random
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
-from common.clock import SystemClock
-from common.config import DaemonConfig
 from common.errors import NotFound
 from common.model.network import NetworkSpec
 from common.protocol.endpoint_table import (
     NetworkChange,
-    OverlayNetwork,
-    Peer,
-    PublishedPort,
-    ServiceEntry,
-    Subnet,
     key,
 )
 from tests.support.fake_kernel import FakeKernel
+from tests.unit.worker.network.sample_networks import (
+    ADDRESS,
+    NETWORK,
+    OTHER,
+    OVERLAYS,
+    WEB,
+    join,
+    networks,
+)
 from worker.network import netns
 from worker.network.controller.controller import NetworkController
 from worker.network.controller.flow_sweeper import FlowSweeper
 from worker.network.model import Attachment, SandboxSpec
 from worker.network.state_files import Journal
-
-ADDRESS, NETWORK, OTHER = "192.0.2.1", "a" * 64, "b" * 64
-
 
 Scenario = Callable[[NetworkController], Awaitable[None]]
 
@@ -70,13 +68,6 @@ def searches_only_at_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(FlowSweeper, "wake", lambda self: None)
 
 
-def networks(directory: Path, machine: int) -> NetworkController:
-    config = DaemonConfig(state_dir=directory / "state", run_dir=directory / "run")
-    return NetworkController(
-        config, SystemClock(), random.Random(0), resolv_conf=Path("/dev/null"), machine=machine
-    )
-
-
 async def use_local_networks(daemon: NetworkController) -> None:
     """Do everything that a node outside a cluster does with networks."""
     await daemon.open()
@@ -90,32 +81,6 @@ async def use_local_networks(daemon: NetworkController) -> None:
     await daemon.close_sandbox("c")
     await daemon.remove("one")
     await daemon.close()
-
-
-OVERLAYS = [
-    OverlayNetwork(
-        id=name,
-        name=name,
-        vni=4096 + number,
-        subnets=(Subnet(subnet=f"10.0.{number}.0/24", gateway=f"10.0.{number}.1"),),
-        encrypted=name == "secret",
-    )
-    for number, name in enumerate(("open", "secret"))
-]
-PEER = Peer(node_id="other", index=7, address="192.0.2.7", tunnel_key="A" * 43 + "=")
-WEB = ServiceEntry(
-    service_id="s",
-    name="web",
-    vips={"open": "10.0.0.2"},
-    ports=(PublishedPort(protocol="tcp", published=80, target=80),),
-)
-TABLE = NetworkChange(complete=True, puts=(PEER, *OVERLAYS, WEB))
-
-
-async def join(daemon: NetworkController) -> None:
-    await daemon.open_tunnel()
-    await daemon.join("node", 1, "10.192.0.0/10", ADDRESS, 0)
-    await daemon.apply(TABLE)
 
 
 async def use_cluster_networks(daemon: NetworkController) -> None:

@@ -12,8 +12,7 @@ from common.errors import Unavailable
 from common.model.network import NetworkSpec
 from common.protocol.endpoint_table import IngressBackend, NetworkChange, OverlayNetwork, Subnet
 from tests.support.fake_kernel import FakeKernel
-from tests.unit.worker.network.test_refusals import join, running_node
-from tests.unit.worker.network.test_sandbox_changes import ONE, TWO
+from tests.unit.worker.network.refusing_kernel import ONE, TWO, join, running_node
 from worker.network.controller.dataplane import DataPlane
 from worker.network.controller.vips import Vips
 from worker.network.endpoint_table import Table

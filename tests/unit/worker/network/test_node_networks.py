@@ -10,7 +10,7 @@ from common.errors import Unavailable
 from common.model.network import NetworkSpec
 from common.protocol.endpoint_table import NetworkChange, NodeNetwork, key
 from tests.support.fake_kernel import FakeKernel
-from tests.unit.worker.network.test_refusals import bridges, running_node
+from tests.unit.worker.network.refusing_kernel import bridges, running_node
 from worker.network import netns
 from worker.network.bridge.user_bridges import Bridges
 from worker.network.model import Attachment, Place, SandboxSpec

@@ -13,8 +13,8 @@ import pytest
 from common.errors import ShoalError
 from common.model.network import NetworkSpec
 from tests.support.fake_kernel import FakeKernel
-from tests.unit.worker.network.test_killed import networks
-from tests.unit.worker.network.test_refusals import reserved_addresses
+from tests.unit.worker.network.refusing_kernel import reserved_addresses
+from tests.unit.worker.network.sample_networks import networks
 from worker.network.controller.controller import NetworkController
 from worker.network.model import Attachment, HostPort, SandboxSpec
 

@@ -13,7 +13,7 @@ from common.protocol.endpoint_table import (
     ServiceEntry,
 )
 from tests.support.fake_kernel import FakeKernel
-from tests.unit.worker.network.test_killed import ADDRESS, NETWORK, join, networks
+from tests.unit.worker.network.sample_networks import ADDRESS, NETWORK, join, networks
 from worker.network.model import Attachment, SandboxSpec
 
 

@@ -5,9 +5,7 @@ Comparisons must find no difference afterwards, because no other program has cha
 
 import errno
 import logging
-import random
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Callable, Coroutine
 from ipaddress import IPv4Address
 from itertools import chain
 from pathlib import Path
@@ -16,20 +14,27 @@ from typing import Any, cast
 import pytest
 from msgspec.structs import replace
 
-from common.clock import SystemClock
-from common.config import DaemonConfig
 from common.errors import Invalid, Unavailable
 from common.model.network import NetworkSpec
 from common.protocol.endpoint_table import (
     NetworkChange,
     OverlayEndpoint,
     OverlayNetwork,
-    Peer,
-    PublishedPort,
-    ServiceEntry,
     Subnet,
 )
 from tests.support.fake_kernel import FakeKernel
+from tests.unit.worker.network.refusing_kernel import (
+    OTHER,
+    PORT,
+    PUBLISHED,
+    WEB,
+    bridges,
+    full_disk,
+    is_refused,
+    join,
+    reserved_addresses,
+    running_node,
+)
 from worker.network import ipv6_forwarding
 from worker.network.controller.controller import NetworkController
 from worker.network.ingress.host_firewall import Firewall
@@ -37,60 +42,10 @@ from worker.network.ingress.nat_table import NatTable
 from worker.network.ipv6_forwarding import enable6
 from worker.network.model import Attachment, HostPort, SandboxSpec
 from worker.network.netlink.connection import NetlinkError
-from worker.network.state_files import Journal
 
 log = logging.getLogger(__name__)
 
-POOL, ADDRESS = "10.192.0.0/10", "192.0.2.1"
-PORT = PublishedPort(protocol="tcp", published=80, target=80)
-WEB = ServiceEntry(service_id="s", name="web", ports=(PORT,))
-OTHER = Peer(node_id="other", index=7, address="192.0.2.7", ipv6=("2001:db8::7",))
-PUBLISHED = NetworkChange(complete=True, puts=(OTHER, WEB))
 WITHOUT_PORTS = NetworkChange(complete=True, puts=(OTHER,))
-
-
-@asynccontextmanager
-async def running_node(
-    kernel: FakeKernel, directory: Path, *, joins: bool = True
-) -> AsyncIterator[NetworkController]:
-    """Start a node in a cluster with a published port; without `joins`, outside a cluster."""
-    networks = NetworkController(
-        DaemonConfig(state_dir=directory / "state", run_dir=directory / "run"),
-        SystemClock(),
-        random.Random(0),
-        resolv_conf=Path("/dev/null"),
-        machine=kernel.machine(ADDRESS),
-    )
-    await networks.open()
-    if joins:
-        await networks.join("node", 1, POOL, ADDRESS, 0)
-        await networks.apply(PUBLISHED)
-    yield networks
-    await networks.close()
-
-
-async def is_refused(
-    kernel: FakeKernel, work: Coroutine[Any, Any, None], number: int, *, later: bool
-) -> bool:
-    """Run `work` while the kernel refuses request `number`. Return whether `work` got so far.
-
-    With `later`, it also refuses all requests after that one.
-    """
-    asked = 0
-
-    def may_refuse() -> None:
-        nonlocal asked
-        asked += 1
-        if asked == number or (later and asked > number):
-            raise NetlinkError(errno.ENOBUFS)
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(kernel, "may_refuse", may_refuse)
-        try:
-            await work
-        except Unavailable:
-            return True
-    return asked >= number
 
 
 async def each_refusal(
@@ -112,10 +67,6 @@ async def each_refusal(
             refused = await is_refused(kernel, work(networks), number, later=later)
             yield networks
     assert number > 5
-
-
-async def join(networks: NetworkController) -> None:
-    await networks.join("node", 2, POOL, ADDRESS, 0)
 
 
 @pytest.mark.parametrize("later", [False, True])
@@ -206,12 +157,6 @@ async def test_a_moved_address_stays_reachable_when_its_old_sandbox_ends(
         assert await networks.audit() == []
 
 
-def reserved_addresses(networks: NetworkController) -> set[str]:
-    """Return the addresses that no new container can get."""
-    ipams = [networks._planner.node, *chain.from_iterable(networks.local._ipams.values())]
-    return {str(address) for ipam in ipams if ipam is not None for address in ipam._taken}
-
-
 def endpoint_addresses(networks: NetworkController) -> set[str]:
     endpoints = chain.from_iterable(record.legs for record in networks._machine.records.values())
     return {endpoint.address.partition("/")[0] for endpoint in endpoints}
@@ -269,13 +214,6 @@ async def test_a_container_with_an_invalid_mac_reserves_no_address(
         assert reserved_addresses(networks) == set()
 
 
-def bridges(kernel: FakeKernel, networks: NetworkController) -> list[str]:
-    """Return the bridges of users' networks on this machine."""
-    links = kernel.namespace(cast(int, networks._namespace)).links.values()
-    own = [link.name for link in links if link.kind == "bridge"]
-    return [name for name in own if not name.startswith("shoal")]
-
-
 @pytest.mark.parametrize("later", [False, True])
 @pytest.mark.parametrize("removes", [False, True])
 async def test_refused_creation_or_removal_of_a_network_leaves_no_bridge(
@@ -294,17 +232,6 @@ async def test_refused_creation_or_removal_of_a_network_leaves_no_bridge(
             shown = [network.link for network in networks.local.all()]
             assert bridges(kernel, networks) == shown, f"request {number} was refused"
     assert number > 2
-
-
-@contextmanager
-def full_disk() -> Iterator[None]:
-    def refuse(*args: Any, **kwargs: Any) -> None:
-        raise OSError(errno.ENOSPC, "No space left on device")
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Journal, "put", refuse)
-        patch.setattr(Journal, "remove", refuse)
-        yield
 
 
 async def test_creating_a_network_on_a_full_disk_reports_missing_space(

@@ -14,19 +14,14 @@ from hypothesis import strategies as st
 
 from common.protocol.endpoint_table import NetworkChange, OverlayEndpoint, ServiceEntry, key
 from tests.support import dns_wire
+from tests.unit.worker.network.sample_names import ROUND, SCOPES, WEB, NoUpstream, task
 from worker.network.dns import message
 from worker.network.dns.message import AAAA, ANY, PTR, A
 from worker.network.dns.names import Scope
 from worker.network.dns.resolver import Resolver
 from worker.network.endpoint_table import Table
 
-SCOPES = [Scope("blue", "Blue")]
 LONG = "n" * 64  # a network's name that is too long for DNS
-
-
-class NoUpstream:
-    async def ask(self, *_: object, **__: object) -> bytes | None:
-        raise AssertionError("nobody else is to be asked")
 
 
 class Socket:
@@ -37,24 +32,6 @@ class Socket:
 
     def sendto(self, data: bytes, asker: tuple[str, int]) -> None:
         self.sent.append(data)
-
-
-def task(number: int, active: bool, service: str = "s") -> OverlayEndpoint:
-    return OverlayEndpoint(
-        task_id=f"t{number}",
-        network_id="blue",
-        node_id="n",
-        address=f"10.0.1.{number}",
-        mac="",
-        task_name=f"web.{number}",
-        service_id=service,
-        aliases=("either",),
-        active=active,
-    )
-
-
-WEB = ServiceEntry(service_id="s", name="web", vips={"blue": "10.0.1.2"})
-ROUND = ServiceEntry(service_id="r", name="rr", aliases={"blue": ("rr",)})
 
 
 def make_resolver(table: Table, scopes: list[Scope] = SCOPES) -> Resolver:

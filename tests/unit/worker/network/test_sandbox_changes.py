@@ -12,14 +12,16 @@ from common.errors import Forbidden, PortTaken, Unavailable
 from common.model.network import NetworkSpec
 from common.protocol.endpoint_table import NetworkChange
 from tests.support.fake_kernel import FakeKernel
-from tests.unit.worker.network.test_refusals import (
+from tests.unit.worker.network.refusing_kernel import (
     ADDRESS,
+    ONE,
     POOL,
+    TWO,
     full_disk,
     is_refused,
     running_node,
 )
-from tests.unit.worker.network.test_second_join import NETWORKS
+from tests.unit.worker.network.sample_networks import NETWORKS
 from worker.network import ipv6_forwarding
 from worker.network.controller.dataplane import DataPlane
 from worker.network.controller.endpoint_planner import link_sysctls_on_loopback
@@ -31,11 +33,6 @@ from worker.network.model import Attachment, HostPort, SandboxSpec
 from worker.network.netlink.connection import NetlinkError
 from worker.network.overlay.published_ports_vxlan import Mesh
 from worker.network.state_files import Journal
-
-ONE, TWO = (
-    Attachment(network_id=letter * 64, network_name=name)
-    for letter, name in (("a", "one"), ("b", "two"))
-)
 
 
 async def test_a_container_keeps_its_network_if_the_new_one_cannot_be_saved(

@@ -11,29 +11,17 @@ from common.errors import Unavailable
 from common.protocol.endpoint_table import (
     NetworkChange,
     OverlayEndpoint,
-    OverlayNetwork,
     Peer,
-    Subnet,
 )
 from tests.support.fake_kernel import FakeKernel
-from tests.unit.worker.network.test_killed import networks
-from tests.unit.worker.network.test_refusals import ADDRESS, OTHER, POOL, is_refused, running_node
+from tests.unit.worker.network.refusing_kernel import ADDRESS, OTHER, POOL, is_refused, running_node
+from tests.unit.worker.network.sample_networks import NETWORKS, networks
 from worker.network import netns
 from worker.network.controller.controller import NetworkController
 from worker.network.model import Attachment, HostPort, SandboxSpec
 from worker.network.netlink.connection import NetlinkError
 from worker.network.overlay.encryption import Device, ends
 
-NETWORKS = [
-    OverlayNetwork(
-        id=name,
-        name=name,
-        vni=4096 + number,
-        subnets=(Subnet(subnet=f"10.0.{number}.0/24", gateway=f"10.0.{number}.1"),),
-        encrypted=name == "secret",
-    )
-    for number, name in enumerate(("open", "secret"))
-]
 PORT = HostPort(protocol="tcp", published=8080, target=80)
 PEER = replace(OTHER, tunnel_key="A" * 43 + "=")
 HERE = Peer(node_id="node", index=1, address=ADDRESS)

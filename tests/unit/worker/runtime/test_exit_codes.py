@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.worker.runtime.test_oom_events import FakeMachine
+from tests.unit.worker.runtime.fake_machine import FakeMachine
 from worker.runtime import syscalls as sc
 from worker.runtime.shim.container import Process
 

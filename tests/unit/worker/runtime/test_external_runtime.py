@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests.unit.worker.runtime.test_oom_events import FakeMachine
+from tests.unit.worker.runtime.fake_machine import FakeMachine
 from worker.runtime import syscalls as sc
 from worker.runtime.oci import bundle
 from worker.runtime.shim import external_runtime

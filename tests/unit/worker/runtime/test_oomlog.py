@@ -5,13 +5,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.unit.worker.runtime.fake_machine import OOM_LINE
 from worker.engine.config import oom
 from worker.runtime.shim.oom_events import Killed, OomLog, parse
 
-OOM_LINE = (
-    "6,812,23595392,-;oom-kill:constraint=CONSTRAINT_MEMCG,nodemask=(null),cpuset=/,"
-    "mems_allowed=0,oom_memcg=/{0},task_memcg=/{0},task={1},pid={2},uid=0\n"
-)
 GLOBAL_OOM_LINE = (
     "6,813,23595399,-;oom-kill:constraint=CONSTRAINT_NONE,nodemask=(null),cpuset=c1,"
     "mems_allowed=0,global_oom,task_memcg=/shoal/c1,task=web,pid=77,uid=1000\n"

@@ -1,9 +1,7 @@
 """Runs the seccomp filter with a small interpreter, and checks which system calls are allowed."""
 
-import errno
 import json
 import os
-import struct
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -12,41 +10,20 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.unit.worker.runtime.bpf_interpreter import (
+    ALLOW,
+    ARM,
+    ENOSYS,
+    EPERM,
+    I386,
+    KILL,
+    X86_64,
+    execute,
+)
 from worker.runtime.seccomp import default
 from worker.runtime.seccomp import profile as seccomp_profile
 
-ALLOW, KILL = 0x7FFF0000, 0x80000000
-EPERM, ENOSYS = 0x50000 | errno.EPERM, 0x50000 | errno.ENOSYS
-X86_64, I386, ARM = 0xC000003E, 0x40000003, 0x40000028
 NONE: frozenset[str] = frozenset()
-
-
-def execute(program: bytes, number: int, audit: int = X86_64, *arguments: int) -> int:
-    """Return the filter's decision about a system call."""
-    given = [*arguments, 0, 0, 0, 0, 0, 0][:6]
-    data = struct.pack("<IIQ6Q", number, audit, 0, *given)
-    at = accumulator = 0
-    while True:
-        operation, yes, no, k = struct.unpack_from("HBBI", program, 8 * at)
-        at += 1
-        if operation == 0x20:
-            accumulator = int(struct.unpack_from("<I", data, k)[0])
-        elif operation == 0x00:
-            accumulator = k
-        elif operation == 0x06:
-            return int(k)
-        elif operation == 0x05:
-            at += k
-        elif operation == 0x54:
-            accumulator &= k
-        else:
-            test = {
-                0x15: accumulator == k,
-                0x25: accumulator > k,
-                0x35: accumulator >= k,
-                0x45: bool(accumulator & k),
-            }
-            at += yes if test[operation] else no
 
 
 DEFAULT = default.default_filter(NONE, "x86_64")

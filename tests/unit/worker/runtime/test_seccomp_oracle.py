@@ -8,7 +8,7 @@ import tempfile
 import pytest
 
 from tests.support.seeds import FIRST
-from tests.unit.worker.runtime.test_seccomp import ALLOW, EPERM, I386, X86_64, execute
+from tests.unit.worker.runtime.bpf_interpreter import ALLOW, EPERM, I386, X86_64, execute
 from worker.runtime.seccomp import default
 from worker.runtime.seccomp.profile import compile_oci, numbers
 

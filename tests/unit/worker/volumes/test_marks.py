@@ -34,7 +34,7 @@ from common.protocol.local_volumes import (
 )
 from node.api.server.route import API_VERSION_ASKED
 from node.api.system.prune import PruneRoutes
-from tests.unit.worker.volumes.test_volume_requests import Node
+from tests.unit.worker.volumes.volume_node import Node
 from worker.agent import session
 from worker.engine.events import EventBus
 from worker.task_needs import TaskNeeds

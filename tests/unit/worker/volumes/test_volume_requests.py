@@ -1,23 +1,18 @@
 """Tests the leader's requests to a node about its local volumes."""
 
 import asyncio
-import contextlib
 import errno
 import os
-import random
 import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import ANY
 
 import msgspec
 import pytest
 
-from common.clock import SystemClock
 from common.errors import NotFound
-from common.ids import Ids
 from common.protocol.local_volumes import (
     DISCARD,
     FETCH,
@@ -28,64 +23,12 @@ from common.protocol.local_volumes import (
     SET_ASIDE,
     SWAP,
     LocalVolume,
-    VolumeReply,
-    VolumeRequest,
 )
+from tests.unit.worker.volumes.volume_node import Node
 from worker.volumes import incoming, path_replacement, volume_requests
-from worker.volumes.offers import VolumeOffers
 from worker.volumes.transfer.items import End, Failed, Parser
-from worker.volumes.volume_requests import VolumeRequestHandler
-from worker.volumes.volume_service import Volumes
 
 pytestmark = pytest.mark.real_time
-
-
-class Node:
-    """A node with volumes. `others` are the nodes that it can reach, by id."""
-
-    def __init__(self, directory: Path, others: "dict[str, Node]") -> None:
-        self.id, self.others = directory.name, others
-        others[self.id] = self
-        self.directory = directory
-        self.containers: dict[str, list[str]] = {}  # volume -> the containers that use it
-        self.running: list[str] = []
-        # number of bytes after which this node's stream breaks; None: never
-        self.cut_after: int | None = None
-        self.replies: list[VolumeReply] = []
-
-    async def start(self) -> "Node":
-        """Start the daemon, also after a crash."""
-        ids = Ids(random.Random(1))
-        self.volumes = Volumes(self.directory, SystemClock(), ids, lambda *_: None, lambda _: [])
-        await self.volumes.open()
-        self.offers = VolumeOffers(self.volumes, lambda _: self.running)
-        self.handler = VolumeRequestHandler(
-            self.volumes, lambda name: self.containers.get(name, []), self.offers, self._open
-        )
-        return self
-
-    async def ask(self, action: str, name: str = "", **more: Any) -> VolumeReply:
-        async def send(reply: VolumeReply) -> None:
-            self.replies.append(reply)
-
-        fields = {"move_id": "m"} | more
-        asked = VolumeRequest(request_id="r1", action=action, name=name, **fields)
-        await self.handler.serve(asked, send)
-        return self.replies[-1]
-
-    @contextlib.asynccontextmanager
-    async def _open(self, node_id: str, address: str, move_id: str) -> AsyncIterator[Any]:
-        source = self.others[node_id]
-
-        async def iter_any() -> AsyncIterator[bytes]:
-            left = source.cut_after
-            async with contextlib.aclosing(source.offers.read(move_id, self.id)) as pieces:
-                async for piece in pieces:
-                    yield piece[:left]
-                    if left is not None and (left := left - len(piece)) <= 0:
-                        return
-
-        yield SimpleNamespace(content=SimpleNamespace(iter_any=iter_any))
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from manager.access import certificates
 from manager.audit.pages import append_reported
 from node.api.app import make_app
 from tests.unit.node.api.access.conftest import PASSWORD, service
-from tests.unit.node.api.access.test_deploy import on, secret
+from tests.unit.node.api.access.spec_parts import on, secret
 
 
 async def test_a_role_sees_the_records_of_its_stacks_and_learns_nothing_of_others(api):

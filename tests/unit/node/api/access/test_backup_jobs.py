@@ -1,31 +1,14 @@
 """A stack's role sees and starts the job of shoal.backup.by, but gets none of its rights."""
 
-import datetime as dt
 import json
-import random
 
 import pytest
 
-from common.ids import Ids
 from common.model.service import Service
 from common.model.task import TaskState
-from manager.volume_backups.backup_jobs import BackupJobs
 from tests.support import build
+from tests.unit.node.api.access.backup_job import JOB, back_up_by
 from tests.unit.node.api.access.conftest import encoded, service, stack
-
-JOB = "shop_web-backup"
-IDS = Ids(random.Random(1))
-
-
-async def back_up_by(api, template):
-    """Name `template` in the label of shop_web, and return the job that the cluster then has."""
-    labels = {"shoal.backup": "0 3 * * *", "shoal.backup.by": template}
-    await api.update("admin", "shop_web", lambda spec: spec["Labels"].update(labels))
-    loop = BackupJobs(IDS)
-    list(loop.restore(api.store.view()))
-    await api.store.update(lambda tx: loop.reconcile(tx, dt.datetime.now(dt.UTC)))
-    [job] = [one for one in api.store.view().find(Service, name=JOB) if not one.pending_delete]
-    return job
 
 
 @pytest.fixture(autouse=True)

@@ -13,6 +13,7 @@ from common.model.node import NodeDescription
 from common.model.service import Service
 from tests.support import build
 from tests.unit.node.api.access.conftest import encoded, service, stack
+from tests.unit.node.api.access.spec_parts import AS_BIND, BIND, on, secret, spec_of, volume
 from worker.agent import container_config
 from worker.runtime import capabilities
 
@@ -20,26 +21,11 @@ NODE = NodeDescription(service_rights=("devices", "privileged"))
 DIGEST = "sha256:" + "a" * 64
 
 
-def volume(source, **options):
-    return {"Mounts": [{"Source": source, "Target": "/v", "VolumeOptions": options or None}]}
-
-
-def on(*networks):
-    return {"task": {"Networks": [{"Target": name} for name in networks]}}
-
-
-def secret(name):
-    file = {"Name": "s", "UID": "0", "GID": "0", "Mode": 256}
-    return {"Secrets": [{"SecretID": "", "SecretName": name, "File": file}]}
-
-
 def time_zone(**more):
     mount = {"Type": "bind", "Source": "/etc/localtime", "Target": "/etc/localtime"}
     return {"Mounts": [mount | {"ReadOnly": True} | more]}
 
 
-BIND = {"Mounts": [{"Type": "bind", "Source": "/", "Target": "/host"}]}
-AS_BIND = {"Name": "local", "Options": {"type": "none", "o": "bind", "device": "/"}}
 # Parts of a spec, each with words of its refusal
 ESCAPES = [
     (BIND, "bind mount of /"),
@@ -104,10 +90,6 @@ HARMLESS = [
     {"Ulimits": [{"Name": "nofile", "Soft": 9, "Hard": 9}, {"Name": "nice", "Soft": 0, "Hard": 0}]},
     {"labels": {"shoal.depends_on": "web"}}, {"CapabilityDrop": ["ALL"]},
 ]  # fmt: skip
-
-
-def spec_of(api, name):
-    return next((one.spec for one in api.store.view().find(Service, name=name)), None)
 
 
 async def test_each_escape_is_refused_for_a_new_service_an_update_and_a_stack(api):

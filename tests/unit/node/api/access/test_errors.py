@@ -2,7 +2,7 @@
 
 from common.model.extension_labels import STACK
 from tests.unit.node.api.access.conftest import encoded, service, stack
-from tests.unit.node.api.access.test_deploy import on, secret
+from tests.unit.node.api.access.spec_parts import on, secret
 
 OWN = {"Labels": {STACK: "shop"}}
 ROUTE = {"shoal.route": "a.test:80"}

@@ -10,9 +10,9 @@ from common.model.service import Service
 from manager.specs.stacks import living
 from node.api.server.own_stacks import needs_registry
 from tests.support import build
+from tests.unit.node.api.access.backup_job import back_up_by
 from tests.unit.node.api.access.conftest import service, stack
-from tests.unit.node.api.access.test_backup_jobs import back_up_by
-from tests.unit.node.api.access.test_what_will_run import JOB, image
+from tests.unit.node.api.access.spec_parts import JOB, image
 from worker.images.store.index import Record
 
 

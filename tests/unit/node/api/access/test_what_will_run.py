@@ -17,22 +17,17 @@ from common.model.service import Service
 from common.model.task import TaskState
 from node.listeners.leader_proxy import CALLER_HEADER
 from tests.support import build
+from tests.unit.node.api.access.backup_job import back_up_by
 from tests.unit.node.api.access.conftest import encoded, service, stack
-from tests.unit.node.api.access.test_backup_jobs import back_up_by
-from tests.unit.node.api.access.test_deploy import AS_BIND, BIND, spec_of, volume
+from tests.unit.node.api.access.spec_parts import AS_BIND, BIND, JOB, image, spec_of, volume
 from worker.agent.container_config import plan
 from worker.network.model import ISOLATED
 
-JOB = {"Mode": {"ReplicatedJob": {}}}
 HOST_VOLUME = volume("shop_hostvol", DriverConfig=AS_BIND)
 
 
 def backed_up(by):
     return {"shoal.backup": "0 3 * * *", "shoal.backup.by": by}
-
-
-def image(name):
-    return lambda spec: spec["TaskTemplate"]["ContainerSpec"].update(Image=name)
 
 
 def login(password):
