@@ -95,20 +95,20 @@ class Engine:
         self._freezing: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._network_id = functools.cache(lambda name: str(networks.inspect(name)["Id"]))
         try:
-            self._hierarchy = hierarchy = cgroups.detect(str(config.cgroup_root))
+            self._hierarchy = cgroups.detect(str(config.cgroup_root))
         except OSError as error:
             raise Invalid(f"cgroup_root: {error.strerror}") from error
         self._clock, ids = clock, Ids(rng)
-        self._containers = containers = ContainerTable(rng)
+        self._containers = ContainerTable(rng)
         self._background = background = BackgroundTasks()
         self._disk = disk = Disk(config.state_dir / "containers")
-        self._memory = memory = MemoryFiles(config.run_dir / "files")
+        self._memory = MemoryFiles(config.run_dir / "files")
         self.events = events = EventBus(clock)
-        self.runtimes = runtimes = Runtimes(
+        self.runtimes = Runtimes(
             configured=config.runtimes, default=config.runtime, cgroup_root=config.cgroup_root
         )
-        self._users = users = userns_remap.load(config.userns_remap)
-        self._shim = shim = ShimClient(
+        self._users = userns_remap.load(config.userns_remap)
+        self._shim = ShimClient(
             run_dir=config.run_dir,
             containers=disk.root,
             cgroup_root=config.cgroup_root,
@@ -117,7 +117,7 @@ class Engine:
             open_files=config.container_open_files,
         )
         ours = (config.state_dir, config.run_dir)
-        self.volumes = volumes = Volumes(
+        self.volumes = Volumes(
             root=config.state_dir / "volumes",
             clock=clock,
             ids=ids,
@@ -125,93 +125,135 @@ class Engine:
             in_use=lambda name: self.references.volume_users(name),
             plugged=DriverRegistry(config.plugin_dirs, ids, ours, background, config.proxies),
         )
-        self._bundles = bundles = Bundles(
+        self._init_lifecycle(config, images, networks)
+        self._init_creation(config, images, networks, ids)
+        self._init_access(config, images, ids)
+        self._init_cleanup(networks)
+
+    def _init_lifecycle(self, config: DaemonConfig, images: Images, networks: Networks) -> None:
+        """Create the parts that start, pause and stop containers."""
+        self._bundles = Bundles(
             config=config,
-            containers=containers,
-            disk=disk,
-            memory=memory,
-            hierarchy=hierarchy,
-            runtimes=runtimes,
-            users=users,
+            containers=self._containers,
+            disk=self._disk,
+            memory=self._memory,
+            hierarchy=self._hierarchy,
+            runtimes=self.runtimes,
+            users=self._users,
         )
-        self._lifecycle = lifecycle = Lifecycle(
+        self._lifecycle = Lifecycle(
             config=config,
-            clock=clock,
-            background=background,
-            disk=disk,
-            hierarchy=hierarchy,
-            shim=shim,
-            events=events,
+            clock=self._clock,
+            background=self._background,
+            disk=self._disk,
+            hierarchy=self._hierarchy,
+            shim=self._shim,
+            events=self.events,
             images=images,
             networks=networks,
-            volumes=volumes,
-            bundles=bundles,
+            volumes=self.volumes,
+            bundles=self._bundles,
             auto_remove=lambda one: self._removal.remove_after_end(one),
         )
-        lifecycle.on_started, lifecycle.on_ended = self._on_started, self._on_ended
-        self.freezer = freezer = lifecycle.freezer
+        self._lifecycle.on_started, self._lifecycle.on_ended = self._on_started, self._on_ended
+        self.freezer = self._lifecycle.freezer
+
+    def _init_creation(
+        self, config: DaemonConfig, images: Images, networks: Networks, ids: Ids
+    ) -> None:
+        """Create the parts that check and store the settings of new and changed containers."""
         available = capabilities.own()
-        if not bundles.device_filter:
+        if not self._bundles.device_filter:
             available &= ~capabilities.mask(["CAP_MKNOD"])
         self.limits = ResourceLimits(
-            disk=disk, hierarchy=hierarchy, events=events, available=available, bundles=bundles
+            disk=self._disk,
+            hierarchy=self._hierarchy,
+            events=self.events,
+            available=available,
+            bundles=self._bundles,
         )
-        self._connections = Connections(containers=containers, disk=disk, networks=networks)
+        self._connections = Connections(
+            containers=self._containers, disk=self._disk, networks=networks
+        )
         self._creation = Creation(
             default_log=log_options.default(config),
             state_dir=config.state_dir,
-            clock=clock,
+            clock=self._clock,
             ids=ids,
-            containers=containers,
-            disk=disk,
+            containers=self._containers,
+            disk=self._disk,
             images=images,
-            volumes=volumes,
-            runtimes=runtimes,
-            users=users,
+            volumes=self.volumes,
+            runtimes=self.runtimes,
+            users=self._users,
             available=available,
             connections=self._connections,
         )
         self.references: References = References(
-            containers=containers, images=images, creation=self._creation
+            containers=self._containers, images=images, creation=self._creation
         )
+
+    def _init_access(self, config: DaemonConfig, images: Images, ids: Ids) -> None:
+        """Create the parts that look into containers: statistics, files, exec, health and logs."""
         self.statistics = Statistics(
-            clock=clock, containers=containers, hierarchy=hierarchy, bundles=bundles
+            clock=self._clock,
+            containers=self._containers,
+            hierarchy=self._hierarchy,
+            bundles=self._bundles,
         )
         self.files = Files(
-            find=self.find, disk=disk, images=images, volumes=volumes, id_mapping=bundles.id_mapping
+            find=self.find,
+            disk=self._disk,
+            images=images,
+            volumes=self.volumes,
+            id_mapping=self._bundles.id_mapping,
         )
-        self.execs = Execs(ids=ids, shim=shim, events=events, freezer=freezer, bundles=bundles)
+        self.execs = Execs(
+            ids=ids,
+            shim=self._shim,
+            events=self.events,
+            freezer=self.freezer,
+            bundles=self._bundles,
+        )
         self._monitors = Monitors(
             execs=self.execs,
-            clock=clock,
-            background=background,
-            publish=events.publish_for,
-            wait_for_backup=freezer.wait_for_backup,
+            clock=self._clock,
+            background=self._background,
+            publish=self.events.publish_for,
+            wait_for_backup=self.freezer.wait_for_backup,
         )
-        self._logs = logs = Logs(directory=disk.directory, clock=clock, follow=self._follow)
-        self.streams = Streams(containers=containers, shim=shim, events=events, logs=logs)
+        self._logs = Logs(directory=self._disk.directory, clock=self._clock, follow=self._follow)
+        self.streams = Streams(
+            containers=self._containers, shim=self._shim, events=self.events, logs=self._logs
+        )
         self._forwarding = Forwarding(
-            directory=disk.directory, logs=logs, background=background, hostname=config.hostname
+            directory=self._disk.directory,
+            logs=self._logs,
+            background=self._background,
+            hostname=config.hostname,
         )
+
+    def _init_cleanup(self, networks: Networks) -> None:
+        """Create the parts that recover containers after a crash, and remove them."""
         self._recovery = Recovery(
-            containers=containers,
-            background=background,
-            disk=disk,
-            shim=shim,
+            containers=self._containers,
+            background=self._background,
+            disk=self._disk,
+            shim=self._shim,
             networks=networks,
-            lifecycle=lifecycle,
+            lifecycle=self._lifecycle,
             monitors=self._monitors,
-            logs=logs,
+            logs=self._logs,
         )
         self._removal: Removal = Removal(
-            containers=containers,
-            disk=disk,
-            memory=memory,
-            events=events,
-            volumes=volumes,
+            containers=self._containers,
+            disk=self._disk,
+            memory=self._memory,
+            events=self.events,
+            volumes=self.volumes,
             references=self.references,
-            lifecycle=lifecycle,
-            logs=logs,
+            lifecycle=self._lifecycle,
+            logs=self._logs,
             forwarding=self._forwarding,
             recovery=self._recovery,
         )

@@ -111,21 +111,12 @@ class DataPlane:
         self._bridge = NodeBridge.open(self._home, helper.home, owner, self._settings)
         # Members of a cluster get subnets from the beginning of the pool, so this is at its end.
         self._subnet_alone = node_subnet(config.node_pool, -1 - self._bridge.number)
-        name, link = self._bridge.name, self._bridge.link
-        self._names = Names(table=name, bridge=link, mesh=f"{name}-ing", closed=self._bridge.closed)
-        sources = [IPv4Network(source) for source in config.data_path_sources]
-        self._nat = NatTable(
-            channel=self._filter, names=self._names, flows=self.flows, sources=sources
-        )
-        names6 = Names(nft.Ip6(name), link, self._names.mesh, ipv6_forwarding.serves_loopback())
-        self._nat6 = NatTable(channel=self._filter, names=names6, flows=self.flows)
-        self._published = PortPublisher(self._ports, self._nat)
-        self._published6 = PortPublisher(self._ports, self._nat6, "::")
-        self.bridges = Bridges(
+        self._init_rules(config)
+        self.bridges: Bridges = Bridges(
             home=self._home,
             filter_=self._filter,
             owner=owner,
-            own=(link, self._names.mesh),
+            own=(self._bridge.link, self._names.mesh),
             settings=self._settings,
             mtu=lambda: self.own_mtu,
             admit=self._admit,
@@ -164,6 +155,19 @@ class DataPlane:
             sandboxes=self.sandboxes,
             settings=self._settings,
         )
+
+    def _init_rules(self, config: DaemonConfig) -> None:
+        """Create the parts that write NAT and firewall rules, for IPv4 and IPv6."""
+        name, link = self._bridge.name, self._bridge.link
+        self._names = Names(table=name, bridge=link, mesh=f"{name}-ing", closed=self._bridge.closed)
+        sources = [IPv4Network(source) for source in config.data_path_sources]
+        self._nat = NatTable(
+            channel=self._filter, names=self._names, flows=self.flows, sources=sources
+        )
+        names6 = Names(nft.Ip6(name), link, self._names.mesh, ipv6_forwarding.serves_loopback())
+        self._nat6 = NatTable(channel=self._filter, names=names6, flows=self.flows)
+        self._published = PortPublisher(self._ports, self._nat)
+        self._published6 = PortPublisher(self._ports, self._nat6, "::")
         self._firewalls = (
             Firewall(self._filter, name, lambda: self.bridges.open_links(0)),
             Firewall(self._filter, name, self._links6, ipv6=True),
