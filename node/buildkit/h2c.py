@@ -13,7 +13,7 @@ from grpclib.protocol import H2Protocol
 
 from common.errors import Invalid
 from common.wire import transports
-from node.api.server.hijack import Hijacked
+from node.listeners.http_connection import Hijacked
 
 _PROTOCOL = "h2c"
 _HEAD = f"HTTP/1.1 101 UPGRADED\r\nConnection: Upgrade\r\nUpgrade: {_PROTOCOL}\r\n\r\n".encode()

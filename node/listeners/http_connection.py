@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any, cast
 
 from aiohttp import StreamReader, web
+from aiohttp.abc import AbstractStreamWriter
 
 from common.errors import ShoalError
 from common.model.access import Caller
@@ -29,6 +30,16 @@ from node.listeners.tls_transport import TlsServerProtocol
 _BODY_S = 0.1
 # Set in a request that may take any time, and whose handler is cancelled if the client disconnects.
 IS_ENDLESS = web.RequestKey("is_endless", bool)
+
+
+class Hijacked(web.StreamResponse):
+    """Tells aiohttp that the response was already sent, without aiohttp's help."""
+
+    async def prepare(self, request: web.BaseRequest) -> AbstractStreamWriter | None:
+        return None
+
+    async def write_eof(self, data: bytes = b"") -> None:
+        return None
 
 
 class Connection(web.RequestHandler):

@@ -3,26 +3,55 @@
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Iterator
+from typing import TYPE_CHECKING, Protocol
 
 from aiohttp import web
 
 from common.asyncio_tasks import read_in_thread
+from common.clock import Clock
+from common.config import DaemonConfig
 from common.errors import NotLeader
-from node.api.server.backend import Backend
 from node.host.address import bind, split_port
 from node.listeners.capped import Capped, new_cap
+from node.membership.local_state import LocalNodeState
 from node.metrics import engine_metrics
 from node.metrics.prometheus_text import CONTENT_TYPE, Metric, gauge, render
 from node.metrics.route_metrics import route_metrics
+from worker.engine.engine import Engine
+from worker.network.controller.controller import NetworkController
+
+if TYPE_CHECKING:
+    from manager.manager import Manager
+    from worker.proxy.statistics import RouteCounters
 
 DEFAULT_PORT = 9323  # the port that Docker's documentation uses
 KEEP_S = 1.0  # requests within this time get the same text, so that they cannot overload the daemon
 
 
+class MetricsSource(Protocol):
+    """The parts of the daemon that have metrics."""
+
+    @property
+    def config(self) -> DaemonConfig: ...
+    @property
+    def version(self) -> str: ...
+    @property
+    def clock(self) -> Clock: ...
+    @property
+    def engine(self) -> Engine: ...
+    @property
+    def networks(self) -> NetworkController: ...
+    @property
+    def manager(self) -> "Manager | None": ...
+    @property
+    def swarm(self) -> LocalNodeState: ...
+    async def route_counters(self) -> "list[RouteCounters]": ...
+
+
 class Collector:
     """Creates the text for Prometheus. Simultaneous requests share one text."""
 
-    def __init__(self, daemon: Backend) -> None:
+    def __init__(self, daemon: MetricsSource) -> None:
         self._daemon = daemon
         self._lock = asyncio.Lock()
         self._text = b""
@@ -103,7 +132,7 @@ async def metrics_response(collector: Collector) -> web.Response:
 
 
 @contextlib.asynccontextmanager
-async def serving(daemon: Backend, address: str) -> AsyncIterator[None]:
+async def serving(daemon: MetricsSource, address: str) -> AsyncIterator[None]:
     """Serve GET /metrics, and nothing else, at `address` (HOST:PORT). Raises Invalid."""
     host, port = split_port(address, DEFAULT_PORT, "metrics_addr")
     collector = Collector(daemon)

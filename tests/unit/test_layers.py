@@ -6,6 +6,7 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator
 from graphlib import CycleError, TopologicalSorter
+from itertools import accumulate
 from pathlib import Path
 
 import pytest
@@ -91,27 +92,34 @@ def test_the_check_of_imports_finds_a_forbidden_import() -> None:
     assert {"node.api.server.streaming", "asyncio"} <= found
 
 
-def modules_and_directories() -> tuple[dict[str, set[str]], dict[str, set[str]]]:
-    """Return the imports of each module and of each directory.
+def module_imports() -> dict[str, set[str]]:
+    """Return the imports of each module, with those inside functions, and those for types."""
+    paths = {
+        ".".join(path.relative_to(ROOT).with_suffix("").parts): path
+        for package in OURS
+        for path in sources(package)
+    }
+    return {name: set(imported_modules(path, paths)) - {name} for name, path in paths.items()}
 
-    They include imports inside functions, and those for types.
+
+def package_imports(modules: dict[str, set[str]]) -> dict[str, set[str]]:
+    """Return the imports between the parts of each package.
+
+    One part is the package's own modules (`a.*`). Each subpackage is another, with all below it.
     """
-    paths = {}
-    for package in OURS:
-        for path in sources(package):
-            parts = path.relative_to(ROOT).with_suffix("").parts
-            paths[".".join(parts).removesuffix(".__init__")] = path
-    modules: dict[str, set[str]] = {}
-    directories: dict[str, set[str]] = defaultdict(set)
-    for name, path in paths.items():
-        modules[name] = set(imported_modules(path, paths)) - {name}
-        here = directory(name, paths[name])
-        directories[here] |= {directory(other, paths[other]) for other in modules[name]} - {here}
-    return modules, directories
+    parts = defaultdict(set)
+    for module, imported in modules.items():
+        for other in imported:
+            for ours, theirs in zip(enclosing_parts(module), enclosing_parts(other), strict=False):
+                if ours != theirs:
+                    parts[ours].add(theirs)
+                    break
+    return parts
 
 
-def directory(module: str, path: Path) -> str:
-    return module if path.name == "__init__.py" else module.rpartition(".")[0]
+def enclosing_parts(module: str) -> Iterator[str]:
+    """Return `a`, `a.b` and `a.b.*` for the module `a.b.c`."""
+    return accumulate([*module.split(".")[:-1], "*"], "{}.{}".format)
 
 
 def imported_modules(path: Path, known: Collection[str]) -> Iterator[str]:
@@ -120,10 +128,12 @@ def imported_modules(path: Path, known: Collection[str]) -> Iterator[str]:
     `from a import b` may mean the module `a.b`.
     """
     for node in import_statements(path):
-        if isinstance(node, ast.ImportFrom) and node.module:
-            for alias in node.names:
-                name = f"{node.module}.{alias.name}"
-                yield from {name if name in known else node.module}.intersection(known)
+        for alias in node.names:
+            names = [alias.name]
+            if isinstance(node, ast.ImportFrom):
+                names = [f"{node.module}.{alias.name}", str(node.module)]
+            files = (file for name in names for file in (name, f"{name}.__init__"))
+            yield from [file for file in files if file in known][:1]
 
 
 def circle(imports: dict[str, set[str]]) -> list[str]:
@@ -135,14 +145,28 @@ def circle(imports: dict[str, set[str]]) -> list[str]:
 
 
 def test_modules_and_directories_have_no_circular_imports() -> None:
-    modules, directories = modules_and_directories()
+    modules = module_imports()
     assert len(modules) > 500
     assert circle(modules) == []
-    assert circle(directories) == []
+    assert circle(package_imports(modules)) == []
 
 
 def test_the_check_finds_a_circular_import() -> None:
     assert set(circle({"a": {"b"}, "b": {"c"}, "c": {"a"}})) == {"a", "b", "c"}
+
+
+@pytest.mark.parametrize(
+    ("modules", "parts"),
+    [
+        ({"p.a.x.m": {"p.b.m"}, "p.b.n": {"p.a.y.m"}}, {"p.a", "p.b"}),
+        ({"p.m": {"p.a.x.m"}, "p.a.y.m": {"p.n"}}, {"p.*", "p.a"}),
+        ({"p.a.m": {"p.m"}, "p.m": {"p.b.m", "p.n"}}, set()),
+    ],
+)
+def test_the_check_finds_circles_through_subpackages(
+    modules: dict[str, set[str]], parts: set[str]
+) -> None:
+    assert set(circle(package_imports(modules))) == parts
 
 
 def test_modules_named_in_docstrings_and_comments_exist() -> None:
@@ -164,6 +188,18 @@ def test_modules_and_directories_stay_small(package: str) -> None:
     assert [path for path in modules if path.read_text().count("\n") > 700] == []
     counts = Counter(path.parent for path in modules)
     assert [directory for directory, count in counts.items() if count > 30] == []
+
+
+@pytest.mark.parametrize("package", sorted(OURS))
+def test_constructors_and_other_functions_have_at_most_100_lines(package: str) -> None:
+    too_long = [
+        f"{path.relative_to(ROOT)}: {node.name}"
+        for path in sources(package)
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+        and node.end_lineno - node.lineno + 1 > 100
+    ]
+    assert not too_long
 
 
 def test_the_event_loop_watches_sockets_and_not_their_numbers() -> None:

@@ -16,12 +16,11 @@ from collections.abc import Awaitable, Callable
 from typing import Protocol
 
 from aiohttp import web
-from aiohttp.abc import AbstractStreamWriter
 
 from common.docker.detach_keys import DEFAULT, DetachKeys
 from common.waiting import at_most, wait_set
 from node.api.server.streaming import frame, output_type
-from node.listeners.http_connection import is_disconnected
+from node.listeners.http_connection import Hijacked, is_disconnected
 
 HANG_UP_CHECK_S = 2.0  # how often to check that a client of a silent process is still connected
 # How long to wait before each check that the client has read the response's head: 0.8 s in total.
@@ -58,16 +57,6 @@ class Duplex(Protocol):
 
 class _Detached(Exception):
     """The user typed the detach keys. The process continues."""
-
-
-class Hijacked(web.StreamResponse):
-    """Tells aiohttp that the response was already sent, without aiohttp's help."""
-
-    async def prepare(self, request: web.BaseRequest) -> AbstractStreamWriter | None:
-        return None
-
-    async def write_eof(self, data: bytes = b"") -> None:
-        return None
 
 
 class _Connection(asyncio.Protocol):
