@@ -34,9 +34,10 @@ from common.releases import is_older
 from manager.api import restricted_images, validate
 from manager.deployments import order
 from manager.orchestrator import secret_versions
+from manager.queries import api_socket
 from manager.routes import checks as route_checks
 from manager.routes import proxy_service
-from manager.specs import api_socket, defaults, extensions, sight
+from manager.specs import defaults, extensions, sight
 from manager.specs.lookup import Misspelled, find_network
 from manager.specs.node_release import (
     ACCESS,

@@ -34,6 +34,7 @@ from common.model.task import (
 from manager.access.judge import check_names
 from manager.api import admission, ingress, service_warnings
 from manager.api.list_filters import Filters, Test, one_of, select
+from manager.audit.pages import current_author
 from manager.deployments.runs import check_no_server_runs
 from manager.orchestrator import update
 from manager.orchestrator.conflicts import check_among_others
@@ -260,7 +261,7 @@ def put_new(
     Raises Invalid, NotFound (such as a missing network) and Conflict.
     """
     full = admission.complete(tx, spec)
-    first = revisions.first(revisions.author(tx), now)
+    first = revisions.first(current_author(tx), now)
     made = Service(id=id, spec=full, job_status=_first_run(full, now), revision=first)
     return tx.put(made if auth is None else pull_credentials.given(made, auth))
 
@@ -328,7 +329,7 @@ def _updated(tx: Tx, service: Service, spec: ServiceSpec, now: dt.datetime) -> S
         previous = service.spec if is_undone else update.rollback_target(service, full)
         status = None if over else service.update_status
         return replace(service, update_status=status, previous_spec=previous)
-    changed = revisions.with_revision(service, full, "update", now, revisions.author(tx))
+    changed = revisions.with_revision(service, full, "update", now, current_author(tx))
     return replace(
         changed,
         previous_spec=update.rollback_target(service, full),
@@ -345,7 +346,7 @@ def _rolled_back(tx: Tx, service: Service, to: int | None, now: dt.datetime) -> 
     spec = _spec_before(service) if to is None else revisions.spec_of(service, to)
     full = admission.complete(tx, revisions.restored_spec(service, spec), service.id)
     cause = "rollback" if to is None else f"rollback to {to}"
-    changed = revisions.with_revision(service, full, cause, now, revisions.author(tx))
+    changed = revisions.with_revision(service, full, cause, now, current_author(tx))
     changed = replace(changed, previous_spec=service.spec)
     if service.spec.mode.is_job:
         return changed

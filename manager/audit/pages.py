@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from common.errors import Conflict
 from common.model.access import ALL_STACKS, Caller
 from common.model.audit import AuditPage, AuditRecord, clipped
+from common.model.caller import current_caller
 from common.model.cluster import Cluster
 from common.model.node import Node
 from common.releases import is_older
@@ -38,6 +39,12 @@ _decoder = msgspec.json.Decoder(AuditRecord)
 def is_kept(view: View) -> bool:
     """Whether the cluster works as a release that has the audit log."""
     return all(not is_older(cluster.release, RELEASE) for cluster in view.all(Cluster))
+
+
+def current_author(view: View) -> str:
+    """Return the name of the client that makes the current change, if revisions can store it."""
+    caller = current_caller()
+    return clipped(caller.signature) if caller is not None and is_kept(view) else ""
 
 
 def part_for_change(view: View, caller: Caller, stack: str) -> str:

@@ -21,6 +21,7 @@ from common.model.service import (
 )
 from common.model.task import Placement, Task
 from common.model.volume import CopyState
+from manager.audit.pages import current_author
 from manager.local_volumes.changes import Change
 from manager.local_volumes.own_jobs import is_backup_job
 from manager.orchestrator.reconcile_state import has_exited
@@ -281,7 +282,7 @@ def _respecify(
     changed, spec = service, follow(service.spec)
     if spec != service.spec:
         cause = f"{move.noun} of volume {move.names[0]}"
-        changed = revisions.with_revision(service, spec, cause, now, revisions.author(tx))
+        changed = revisions.with_revision(service, spec, cause, now, current_author(tx))
         # Remove tasks with the old spec; the orchestrator creates new ones
         for task in _waiting(tx, service):
             tx.delete(Task, task.id)

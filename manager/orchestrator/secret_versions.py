@@ -19,6 +19,7 @@ from common.model.extension_labels import STACK
 from common.model.secret import Config, Secret
 from common.model.service import Service, ServiceSpec
 from common.model.task import ConfigReference, SecretReference, Task, TaskSpec
+from manager.audit.pages import current_author
 from manager.orchestrator import update
 from manager.specs import revisions, sight
 from manager.store.store import Tx, View
@@ -134,7 +135,7 @@ def hand_out(
             lambda item: new.id if item.secret_id in ids else item.secret_id,
             lambda item: new.id if item.config_id in ids else item.config_id,
         )
-        changed = revisions.with_revision(service, spec, cause, now, revisions.author(tx))
+        changed = revisions.with_revision(service, spec, cause, now, current_author(tx))
         before = update.rollback_target(service, spec)
         tx.put(replace(changed, previous_spec=before, update_status=None))
     return users

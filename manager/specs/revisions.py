@@ -16,13 +16,9 @@ import msgspec
 from msgspec.structs import replace
 
 from common.errors import Invalid
-from common.model.audit import clipped
-from common.model.caller import current_caller
 from common.model.service import Revision, Service, ServiceSpec
 from common.model.task import TaskSpec
-from manager.audit.pages import is_kept
 from manager.specs import extensions
-from manager.store.view import View
 
 FAILED_UPDATE = "rollback of a failed update"  # cause of a revision, given by the orchestrator
 KEPT = 10
@@ -30,12 +26,6 @@ KEPT_BYTES = 32 * 1024
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(ServiceSpec)
-
-
-def author(view: View) -> str:
-    """Return the name of the client that makes the current change, if revisions can store it."""
-    caller = current_caller()
-    return clipped(caller.signature) if caller is not None and is_kept(view) else ""
 
 
 def first(by: str, now: dt.datetime) -> Revision | None:

@@ -1,7 +1,7 @@
 """Connects containers to networks and disconnects them, except containers of tasks."""
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from ipaddress import IPv4Address, IPv6Address
 from typing import Any
 
@@ -24,8 +24,6 @@ from worker.network.model import Attachment
 _ALIAS = re.compile(r"^[a-zA-Z0-9_]([a-zA-Z0-9_.-]{0,252})\Z")
 _MAC = re.compile(r"^[0-9a-fA-F]{2}([:-][0-9a-fA-F]{2}){5}\Z")
 _SHORT_ID = 12  # number of characters of a short id, as clients show it
-
-Find = Callable[[str], Container]
 
 
 class Connections:

@@ -24,7 +24,7 @@ from common.model.task import Task
 from common.protocol.api_socket import PATH
 from common.wire import rpc
 from common.wire.socket_relay import LIMIT, RelayStream, relay
-from manager.specs.api_socket import caller_of
+from manager.queries.api_socket import caller_of
 from manager.store.store import Store
 from manager.store.watch import WatchLagged
 

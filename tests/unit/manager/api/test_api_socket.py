@@ -15,7 +15,8 @@ from common.model.mounts import Mount
 from common.model.node import EngineDescription
 from common.model.service import Service, ServiceSpec
 from common.model.task import ContainerSpec, Task, TaskState, TaskStatus
-from manager.specs.api_socket import caller_of, granted
+from manager.queries.api_socket import caller_of
+from manager.specs.api_socket import granted
 from manager.specs.task_dirty import is_dirty
 from manager.volume_backups.backup_spec import backup_job
 from node.membership.serving import api_socket_route
