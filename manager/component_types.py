@@ -5,7 +5,7 @@ To save memory, workers import this module instead of the components.
 
 import random
 from collections.abc import Callable, Sequence
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
@@ -14,32 +14,47 @@ from common.ids import Ids
 from manager.raft.node import RaftNode
 from manager.store.store import Store
 
+if TYPE_CHECKING:
+    from manager.alerts.notifier import Notifier
+    from manager.api.api import Api
+    from manager.backups.plans import Plans
+    from manager.backups.runner import Backups
+    from manager.control.loop import Loop
+    from manager.deployments.route_checks import RouteChecks
+    from manager.dispatcher.dispatcher import Dispatcher
+    from manager.local_volumes.returns import Returns
+    from manager.local_volumes.volume_moves import VolumeMoves
+    from manager.restores.front import Restores
+
+
+class Runnable(Protocol):
+    async def run(self) -> None: ...
+
 
 class Term(msgspec.Struct, frozen=True):
     """The components of a manager that run only while it leads.
 
-    Each time that the manager becomes the leader, it creates them again. Each object in `others`
-    has a method `run`. `volume_moves` and `backups` are among them. The API uses the fields from
-    `volume_moves` on.
+    Each time that the manager becomes the leader, it creates them again. `volume_moves` and
+    `backups` are also among `others`. The API uses the fields from `volume_moves` on.
     """
 
-    dispatcher: Any
-    loops: Sequence[Any]
-    others: Sequence[Any] = ()
-    volume_moves: Any = None
-    restores: Any = None
-    returns: Any = None
-    notifier: Any = None  # its `run` needs the manager's history
-    routes: Any = None  # its `count_requests` needs the manager's connections to nodes
-    backups: Any = None
-    plans: Any = None
+    dispatcher: "Dispatcher"
+    loops: Sequence["Loop"]
+    others: Sequence[Runnable]
+    volume_moves: "VolumeMoves"
+    restores: "Restores"
+    returns: "Returns"
+    notifier: "Notifier"  # its `run` needs the manager's history
+    routes: "RouteChecks"  # its `count_requests` needs the manager's connections to nodes
+    backups: "Backups"
+    plans: "Plans"
 
 
 class Parts(Protocol):
     """The components of a manager that always exist, even while it does not lead."""
 
     @property
-    def api(self) -> Any: ...
+    def api(self) -> "Api": ...
     def term(self) -> Term: ...
 
 

@@ -24,7 +24,7 @@ from manager.certificates.acme_client import AcmeClient
 from manager.certificates.issuer import Issuer
 from manager.certificates.probe import probe
 from manager.cluster_release import ClusterRelease
-from manager.component_types import Term
+from manager.component_types import Runnable, Term
 from manager.control.loop import Loop
 from manager.deployments.deployer import Deployer
 from manager.deployments.route_checks import RouteChecks
@@ -138,7 +138,7 @@ class ManagerParts:
         backups = Backups(
             store=self._store, asks=asks, clock=self._clock, own_id=own_id, before=before.run_in
         )
-        others = [
+        others: list[Runnable] = [
             Provisioner(self._store, CSIController(self._storage)),
             moves,
             route_checks,

@@ -91,7 +91,8 @@ class Parts:
         )
         rotating = root_rotation.RootRotation(lambda root: new_token(root.encode(), self._rng))
         loops = service_loops(self._ids, Scheduler())  # the allocator gives nodes their subnets
-        return Term(dispatcher, [*loops, rotating], [self._failing])
+        unused = dict.fromkeys(Term.__struct_fields__[3:])
+        return Term(dispatcher, [*loops, rotating], [self._failing], **unused)
 
 
 class RestlessNetworks(FakeNetworks):
