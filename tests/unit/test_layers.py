@@ -1,7 +1,6 @@
 """Checks which directories import which others (docs/design.md, "Directories")."""
 
 import ast
-import functools
 import re
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator
@@ -11,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[2]
+from tests.support.paths import ROOT
+from tests.unit.import_graph import OURS, import_statements, imports, sources
 
 MAY_IMPORT = {
     "common": set(),
@@ -21,7 +21,6 @@ MAY_IMPORT = {
     "cli": {"common"},
     "lab": {"common"},
 }
-OURS = set(MAY_IMPORT)
 
 # Modules whose results depend only on their inputs. So they must not import the modules in WORLD.
 CORES = [
@@ -37,26 +36,6 @@ CORES = [
     "cli/flags/service/spec.py",
 ]
 WORLD = {"asyncio", "os", "secrets", "selectors", "socket", "subprocess", "threading", "time"}
-
-
-def sources(place: str) -> list[Path]:
-    path = ROOT / place
-    return [path] if path.is_file() else sorted(path.rglob("*.py"))
-
-
-@functools.cache
-def import_statements(path: Path) -> list[ast.Import | ast.ImportFrom]:
-    nodes = ast.walk(ast.parse(path.read_text()))
-    return [node for node in nodes if isinstance(node, ast.Import | ast.ImportFrom)]
-
-
-def imports(path: Path) -> Iterator[str]:
-    for node in import_statements(path):
-        match node:
-            case ast.Import():
-                yield from (alias.name for alias in node.names)
-            case ast.ImportFrom(module=str(module)):
-                yield module
 
 
 @pytest.mark.parametrize("package", sorted(MAY_IMPORT))
