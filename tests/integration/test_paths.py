@@ -20,7 +20,8 @@ SERVER = f"mkdir /www; head -c {BIG} /dev/zero > /www/big; exec httpd -f -h /www
 DAEMON = """
 import datetime as dt
 import common.clock, common.version
-import manager.dispatcher.requests.path_checks as checks, worker.network.controller.probes as probes
+import manager.dispatcher.requests.path_checks as checks
+import worker.network.controller.probes as probes
 checks.CHECK_S, probes._WAIT_S = 0.4, 0.1
 {change}
 from node.main import main

@@ -1,4 +1,7 @@
-"""Tests who reaches whom after changes. tests/integration/test_reachability.py has the table."""
+"""Tests who reaches whom after changes.
+
+tests/integration/test_reachability.py has the table.
+"""
 
 import errno
 from socket import AF_INET, SOCK_DGRAM

@@ -1,4 +1,7 @@
-"""Tests the decisions of `shoal node add`. tests/integration/test_node_add.py has real machines."""
+"""Tests the decisions of `shoal node add`.
+
+tests/integration/test_node_add.py has real machines.
+"""
 
 import subprocess
 from pathlib import Path

@@ -1,4 +1,7 @@
-"""Runs the command as on a Mac. The tests with `Laptop` of tests/support/ssh_lab.py do so, too."""
+"""Runs the command as on a Mac.
+
+The tests with `Laptop` of tests/support/ssh_lab.py do so, too.
+"""
 
 import os
 import re
