@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 import msgspec
 
 from common.model.alert import Told
-from manager.diagnosis.problems import Problem
+from common.protocol.problem import Problem
 
 LASTING_S = 60.0  # shorter errors are part of each deployment or reboot
 QUIET_S = 180.0  # an error that returns within this time has not ended

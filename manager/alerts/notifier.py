@@ -14,12 +14,13 @@ from common.errors import Conflict
 from common.model.alert import Alert, Told
 from common.model.caller import acting_as
 from common.model.node import Node
+from common.protocol.problem import Problem
 from manager.alerts import news
 from manager.alerts.webhook import Delivery
 from manager.api.alerts import find_alert
 from manager.api.manager_status import Managers
-from manager.diagnosis.every_problem import every_problem
-from manager.diagnosis.problems import Problem
+from manager.diagnosis.checks import diagnose
+from manager.diagnosis.snapshot import ClusterSnapshot
 from manager.history.timeline import TimelineEntry
 from manager.routes.traffic import Traffic
 from manager.store.store import Store, Tx
@@ -96,9 +97,8 @@ class Notifier:
         view, managers, now = self._store.view(), self._managers(), self._clock.now()
         try:
             async with asyncio.timeout(DIAGNOSIS_S):
-                return await every_problem(
-                    view, view, managers, [*history()], now, self._own_id(), traffic=self._traffic
-                )
+                snapshot = ClusterSnapshot(view, now, managers, [*history()])
+                return await diagnose(snapshot, view, self._own_id(), traffic=self._traffic)
         except Exception:  # it must not stop the leader
             log.exception("cannot look for the errors that alerts report")
             return None

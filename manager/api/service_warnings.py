@@ -23,7 +23,7 @@ from manager.specs import (
 )
 from manager.specs.task_dirty import constraints, is_dirty
 from manager.store.view import View
-from manager.volume_rules import hazards, sharing
+from manager.volume_rules import change_warnings, sharing
 
 
 def warnings(view: View, service: Service) -> list[str]:
@@ -37,7 +37,7 @@ def warnings(view: View, service: Service) -> list[str]:
         *_stop_first_warnings(service),
         *_database_order_warnings(service),
         *_start_first_warnings(view, service),
-        *hazards.warnings(view, service),
+        *change_warnings.warnings(view, service),
         *_spec_warnings(service.spec),
         *unnamed_volumes.warnings(view, service),
     ]

@@ -5,14 +5,15 @@ from collections.abc import Iterator
 
 from common.model.access import Access
 from common.model.remedy import command
-from manager.diagnosis.problems import Problem
-from manager.store.view import View
+from common.protocol.problem import Problem
+from manager.diagnosis.snapshot import ClusterSnapshot
 
 NOTICE = dt.timedelta(days=14)
 
 
-def access_problems(view: View, now: dt.datetime) -> Iterator[Problem]:
+def access_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
     """Yield a warning for each. Those issued for less than the notice are meant to expire."""
+    view, now = snapshot.view, snapshot.now
     for access in view.find(Access):
         end = access.expires_at
         if access.created_at < end - NOTICE <= now:

@@ -1,5 +1,6 @@
 """Defines what a diagnosis says about a cause, and builds the texts that all causes need."""
 
+import datetime as dt
 from collections.abc import Iterable, Sequence
 
 import msgspec
@@ -7,16 +8,18 @@ import msgspec
 from common.model.node import Node
 from common.model.remedy import OR, Words, command, joined, program
 from common.model.service import Service
+from common.protocol.problem import Problem
 from common.reasons import Reason
 from manager.queries.nodes import name_of
 from manager.specs import defaults, extensions
 from manager.specs.local_volumes import has_local_data
 
+REASONS_MAX = 5  # maximum number of reasons shown for one problem
 NAMES_MAX = 3  # maximum number of names in a list; the others are counted
 
 
 class Advice(msgspec.Struct, frozen=True):
-    """Why something waits or fails, and the ways out.
+    """The reasons and the remedy of a problem, while they are put together from several causes.
 
     Each way is enough by itself, and the best comes first. A way ends with its commands, which are
     separated by "; ". With `passes`, nothing is wrong, and the wait ends without the user.
@@ -30,6 +33,12 @@ class Advice(msgspec.Struct, frozen=True):
     def remedy(self) -> Words:
         return joined(OR, self.ways)
 
+    def to_problem(
+        self, service: Service, text: str, since: dt.datetime | None = None, severity: str = "error"
+    ) -> Problem:
+        reasons, severity = self.reasons[:REASONS_MAX], "warning" if self.passes else severity
+        return Problem.for_service(service, text, self.remedy, reasons, severity, since=since)
+
 
 def all_of(steps: Sequence[Advice]) -> Advice:
     """Return the advice for several obstacles, each of which has to be mended."""
@@ -42,7 +51,7 @@ def all_of(steps: Sequence[Advice]) -> Advice:
     )
 
 
-def update(service: Service, *flags: object) -> Words:
+def update_command(service: Service, *flags: object) -> Words:
     """Return the command that changes `service` with `flags`."""
     return command("service", "update", *flags, service.spec.name)
 
@@ -72,7 +81,7 @@ def fewer(service: Service, missing: int) -> tuple[Words, ...]:
     left = defaults.replicas(spec) - missing
     if left < 1 or extensions.parse_stored(spec).autoscale is not None:
         return ()
-    return ("run fewer tasks: " + update(service, "--replicas", left),)
+    return ("run fewer tasks: " + update_command(service, "--replicas", left),)
 
 
 def listed(names: Iterable[str], most: int = NAMES_MAX) -> str:

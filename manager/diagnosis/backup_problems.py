@@ -8,16 +8,18 @@ from common.model.backups import CLUSTER, REPOSITORY, BackupPlan, BackupStatus, 
 from common.model.base import ZERO_TIME
 from common.model.remedy import OR, command
 from common.model.service import Service
+from common.protocol.problem import Problem
 from manager.backups import coverage, schedule
 from manager.backups.repository import plan_of
-from manager.diagnosis.problems import Problem
+from manager.diagnosis.snapshot import ClusterSnapshot
 from manager.specs.local_volumes import names_of
 from manager.store.view import View
 
 CHECK_LATE = dt.timedelta(days=1)
 
 
-def backup_problems(view: View, now: dt.datetime) -> Iterator[Problem]:
+def backup_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
+    view, now = snapshot.view, snapshot.now
     plan = plan_of(view)
     if plan is None:
         return

@@ -6,21 +6,23 @@ from collections.abc import Iterator, Sequence
 from common.model.certificates import ACCOUNT_ID, AcmeAccount, Certificate
 from common.model.remedy import OR, command
 from common.model.service import Service
+from common.protocol.problem import Problem
 from manager.certificates import remedies, schedule
 from manager.certificates.hosts import routed_hosts, shown
 from manager.certificates.visits import troubles
-from manager.diagnosis.problems import Problem
+from manager.diagnosis.snapshot import ClusterSnapshot
 from manager.routes.listing import routes_of
 from manager.store.view import View
 
 _ENABLE = command("certificate", "enable")
 
 
-def certificate_problems(view: View, now: dt.datetime) -> Iterator[Problem]:
+def certificate_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
     """Yield a problem for each service of such a host name.
 
     It is an error if there is no valid certificate, or less than a sixth of its lifetime is left.
     """
+    view, now = snapshot.view, snapshot.now
     account = view.get(AcmeAccount, ACCOUNT_ID)
     for routed in routed_hosts(view):
         one = shown(view, routed, now)
@@ -48,11 +50,9 @@ def certificate_problems(view: View, now: dt.datetime) -> Iterator[Problem]:
         else:
             continue
         for service in routed.services:
-            yield Problem(
+            yield Problem.for_service(
+                service,
                 severity="error" if is_urgent else "warning",
-                kind="service",
-                id=service.id,
-                name=service.spec.name,
                 text=text,
                 reasons=(reason,),
                 tried=f"the next attempt is on {_at(one.next_order)}" if one.next_order else "",
@@ -64,11 +64,8 @@ async def visit_problems(whole: View, services: Sequence[Service]) -> list[Probl
     """Visit the host names of `services`. Return a problem for each service of one that fails."""
     found = await troubles(whole, {service.spec.name for service in services})
     return [
-        Problem(
-            severity="error",
-            kind="service",
-            id=service.id,
-            name=service.spec.name,
+        Problem.for_service(
+            service,
             text=f"visitors cannot open https://{host}",
             reasons=(trouble.reason,),
             remedy=trouble.remedy,

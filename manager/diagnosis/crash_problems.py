@@ -1,27 +1,27 @@
 """Finds services whose tasks keep crashing. Between two crashes, all their tasks run."""
 
 import datetime as dt
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterator
 
 from common.model.alert import Incident
 from common.model.cluster import Cluster
 from common.model.remedy import command
 from common.model.service import Service
 from common.model.task import Task, TaskState
-from manager.diagnosis.problems import Problem
+from common.protocol.problem import Problem
+from manager.diagnosis.advice import Advice
+from manager.diagnosis.snapshot import ClusterSnapshot
 from manager.diagnosis.task_advice import after_end
 from manager.history.incidents import FAILURES, describe
-from manager.history.timeline import TimelineEntry
 from manager.orchestrator.reconcile_state import Slot, TaskPlan
 from manager.specs.revisions import present
 from manager.store.view import View
 from manager.verdicts import crash_loops
 
 
-def crash_problems(
-    view: View, history: Iterable[TimelineEntry], now: dt.datetime
-) -> Iterator[Problem]:
-    failed = {entry.id for entry in history if entry.node_id}
+def crash_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
+    view, now = snapshot.view, snapshot.now
+    failed = {entry.id for entry in snapshot.history if entry.node_id}
     failed |= {one.subject for one in view.all(Incident) if one.kind in FAILURES}
     # The timeline has no entry for an end with exit code 0.
     done = {task.service_id for task in view.all(Task) if task.status.state is TaskState.COMPLETE}
@@ -32,29 +32,15 @@ def crash_problems(
         tasks = view.find(Task, service_id=id)
         if loop := crash_loops.find(service, tasks, now):
             advice = after_end(view, service, loop.tasks, loop.tasks[-2])
-            yield Problem(
-                severity="error",
-                kind="service",
-                id=id,
-                name=service.spec.name,
-                text="its tasks keep failing",
-                reasons=advice.reasons,
-                tried="each failure was followed by a new task",
-                remedy=advice.remedy,
-            )
         elif crashes := _loop_of_deleted_tasks(
             view, service, TaskPlan(tasks).slots().values(), now
         ):
-            yield Problem(
-                severity="error",
-                kind="service",
-                id=id,
-                name=service.spec.name,
-                text="its tasks keep failing",
-                reasons=(f"it {describe(crashes, now)}",),
-                tried="each failure was followed by a new task",
-                remedy="see their output: " + command("service", "logs", service.spec.name),
-            )
+            logs = "see their output: " + command("service", "logs", service.spec.name)
+            advice = Advice((f"it {describe(crashes, now)}",), (logs,))
+        else:
+            continue
+        text, tried = "its tasks keep failing", "each failure was followed by a new task"
+        yield Problem.for_service(service, text, advice.remedy, advice.reasons, tried=tried)
 
 
 def _loop_of_deleted_tasks(

@@ -8,16 +8,18 @@ from collections.abc import Iterator
 
 from common.model.deployment import FAILED, RUNNING, SUCCEEDED, Deployment
 from common.model.remedy import OR, command, joined
+from common.protocol.problem import Problem
 from manager.deployments import history
 from manager.diagnosis.advice import listed
-from manager.diagnosis.problems import Problem
+from manager.diagnosis.snapshot import ClusterSnapshot
 from manager.store.view import View
 from manager.verdicts import progress
 
 SLOW = dt.timedelta(minutes=10)  # as long as `stack deploy` waits
 
 
-def deployment_problems(view: View, now: dt.datetime) -> Iterator[Problem]:
+def deployment_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
+    view, now = snapshot.view, snapshot.now
     stacks = {one.stack for one in view.all(Deployment) if one.state != SUCCEEDED}
     for stack in sorted(stacks):
         found = history.of(view, stack)

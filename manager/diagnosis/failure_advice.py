@@ -7,7 +7,7 @@ from common.model.routes import is_proxy
 from common.model.service import Service
 from common.model.task import SECOND, Task, TaskState
 from common.reasons import Reason
-from manager.diagnosis.advice import update
+from manager.diagnosis.advice import update_command
 from manager.diagnosis.placement_advice import other_ports
 from manager.scheduler.task_demand import demand
 
@@ -27,7 +27,7 @@ def ways_out(service: Service, task: Task, node: str) -> tuple[Words, ...]:
         container = task.spec.container_spec
         check = container.healthcheck if container is not None else None
         seconds = max(2 * check.start_period // SECOND if check is not None else 0, 60)
-        longer = update(service, "--health-start-period", f"{seconds}s")
+        longer = update_command(service, "--health-start-period", f"{seconds}s")
         return logs, "give them more time to start: " + longer
     if reason is Reason.CRASHED:
         return (logs,)
@@ -40,7 +40,9 @@ def _more_memory(service: Service, task: Task, node: str) -> Words:
         cause = f"it has no limit, so {node} itself lacks memory"
         return f"{cause}; see what uses it: " + command("top")
     limit = -(-limits.memory_bytes // _MIB)
-    return f"raise its limit of {limit} MiB: " + update(service, "--limit-memory", f"{2 * limit}M")
+    return f"raise its limit of {limit} MiB: " + update_command(
+        service, "--limit-memory", f"{2 * limit}M"
+    )
 
 
 def _not_started(service: Service, task: Task, node: str) -> tuple[Words, ...]:
@@ -56,7 +58,7 @@ def _not_started(service: Service, task: Task, node: str) -> tuple[Words, ...]:
         find = program("ss", "-tulpn")
         return f"stop the program that has the port on {node}; to find it: " + find, *other
     if reason is Reason.HAPROXY_MISSING:
-        image = update(service, "--image", "haproxy:lts")
+        image = update_command(service, "--image", "haproxy:lts")
         install = program("apt", "install", "haproxy")
         return f"run on {node}: " + install, "use an image on all nodes: " + image
     if reason is Reason.BIND_SOURCE_MISSING:
@@ -67,10 +69,12 @@ def _not_started(service: Service, task: Task, node: str) -> tuple[Words, ...]:
         )
     if reason is Reason.REGISTRY_UNREACHABLE:
         return (f"check the image's name, and whether {node} can reach its registry",)
-    image = "correct the image's name or tag: " + update(service, "--image", "IMAGE")
+    image = "correct the image's name or tag: " + update_command(service, "--image", "IMAGE")
     if reason is Reason.REGISTRY_DENIED:
         # Registries also answer like this for a repository that does not exist.
-        return "log in to the registry, then: " + update(service, "--with-registry-auth"), image
+        return "log in to the registry, then: " + update_command(
+            service, "--with-registry-auth"
+        ), image
     if reason is Reason.IMAGE_MISSING:
         return (image,)
     return (

@@ -2,12 +2,12 @@
 
 import datetime as dt
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple
 
 from common.model.remedy import Words, command
 from common.model.service import JobStatus, Service
 from common.model.task import Task, TaskState
-from manager.diagnosis.advice import Advice, counted, update
+from common.protocol.problem import Problem
+from manager.diagnosis.advice import Advice, counted, update_command
 from manager.diagnosis.placement_advice import nowhere
 from manager.diagnosis.survey import Survey
 from manager.diagnosis.task_advice import advice_for, after_end, start_again, waits
@@ -21,18 +21,9 @@ from manager.store.view import View
 PILE = 5  # so many unfinished runs at once suggest that they hang
 
 
-class Finding(NamedTuple):
-    """What is wrong with a job, and since when."""
-
-    text: str
-    advice: Advice
-    since: dt.datetime | None = None
-    severity: str = "error"
-
-
-def findings(
+def check_job(
     survey: Survey, service: Service, tasks: Sequence[Task], explained: int
-) -> Iterator[Finding]:
+) -> Iterator[Problem]:
     """Yield the problems of the job `service`. `explained` of its tasks wait for their volumes."""
     status, view = service.job_status or JobStatus(), survey.view
     if status.last_execution is None:
@@ -45,10 +36,11 @@ def findings(
     held = [task for task in tasks if _is_held(task)]
     if len(held) > explained and not (advice := advice_for(survey, service, tasks)).passes:
         since = min(task.created_at for task in held)
-        yield Finding(f"has {counted(len(held) - explained, 'waiting task')}", advice, since)
+        text = f"has {counted(len(held) - explained, 'waiting task')}"
+        yield advice.to_problem(service, text, since)
     elif service.spec.mode.global_job is not None and not runs[status.job_iteration.index]:
         if not (advice := nowhere(survey, service)).passes:
-            yield Finding("runs on no node", advice, status.last_execution)
+            yield advice.to_problem(service, "runs on no node", status.last_execution)
     elif failure := _failure(view, service, runs, schedule):
         yield failure
     if schedule is None:
@@ -58,12 +50,12 @@ def findings(
     elif len(unfinished := [run for run in runs.values() if _is_unfinished(run)]) >= PILE:
         began = min(task.created_at for task in unfinished[-1])
         advice = Advice((f"the run of {_time(began)} has not ended",), _against_hanging(service))
-        yield Finding(f"has {len(unfinished)} runs at once", advice, severity="warning")
+        yield advice.to_problem(service, f"has {len(unfinished)} runs at once", severity="warning")
 
 
 def _failure(
     view: View, service: Service, runs: dict[int, list[Task]], schedule: Schedule | None
-) -> Finding | None:
+) -> Problem | None:
     """Return how the newest run that has a result has failed.
 
     A run that is under way has no result, so a failure stays in sight until a run has succeeded.
@@ -81,26 +73,28 @@ def _failure(
             last = max(failed, key=lambda task: task.status.timestamp)
             advice = after_end(view, service, tasks, last)
             if age or not _is_unfinished(tasks):
-                return Finding("its last run has failed", advice, last.status.timestamp)
+                return advice.to_problem(service, "its last run has failed", last.status.timestamp)
             first = min(task.status.timestamp for task in failed)
-            return Finding("its run has failed, and is tried again", advice, first)
+            return advice.to_problem(service, "its run has failed, and is tried again", first)
         if tasks and not open_slots:
             break
         if age and not _is_unfinished(tasks) and schedule and schedule.overlap == "replace":
-            wait = "let each run end: " + update(service, "--schedule-overlap", "forbid")
+            wait = "let each run end: " + update_command(service, "--schedule-overlap", "forbid")
             reason = "the next run was due, and the rule for overlaps is replace"
             advice = Advice((reason,), (_logs(service), wait))
-            return Finding("its last run was stopped before its end", advice)
+            return advice.to_problem(service, "its last run was stopped before its end")
     return None
 
 
-def _interrupted(service: Service, task: Task) -> Finding:
-    now = "wait for the next run, or start one now: " + update(service, "--force")
+def _interrupted(service: Service, task: Task) -> Problem:
+    now = "wait for the next run, or start one now: " + update_command(service, "--force")
     advice = Advice((task.status.err,), (now,))
-    return Finding("its last run was stopped before its end", advice, task.updated_at, "warning")
+    return advice.to_problem(
+        service, "its last run was stopped before its end", task.updated_at, "warning"
+    )
 
 
-def _too_slow(service: Service, task: Task) -> Finding:
+def _too_slow(service: Service, task: Task) -> Problem:
     limit = extensions.parse_stored(service.spec).time_limit
     ways = [_logs(service)]
     if limit:
@@ -109,21 +103,25 @@ def _too_slow(service: Service, task: Task) -> Finding:
     ways.append(start_again(service))
     since = task.status.timestamp if task.status.state.has_ended else task.updated_at
     advice = Advice((task.status.err,), tuple(ways))
-    return Finding("its last run has hit its time limit", advice, since)
+    return advice.to_problem(service, "its last run has hit its time limit", since)
 
 
 def _skipped(
     view: View, service: Service, schedule: Schedule, began: dt.datetime, skipped: dt.datetime
-) -> Finding:
+) -> Problem:
     first = min(schedule.cron.after(began) or skipped, skipped)
     if is_running(view, service):
         reasons = (f"the run of {_time(began)} has not ended", f"last skipped: {_time(skipped)}")
         advice = Advice(reasons, _against_hanging(service))
         # A single skipped run may be a slow day.
-        return Finding("skips its runs", advice, first, "error" if skipped > first else "warning")
-    now = "wait for the next run, or start one now: " + update(service, "--force")
+        return advice.to_problem(
+            service, "skips its runs", first, "error" if skipped > first else "warning"
+        )
+    now = "wait for the next run, or start one now: " + update_command(service, "--force")
     advice = Advice((f"the run of {_time(began)} had not ended by then",), (now,))
-    return Finding(f"has skipped its run of {_time(skipped)}", advice, severity="warning")
+    return advice.to_problem(
+        service, f"has skipped its run of {_time(skipped)}", severity="warning"
+    )
 
 
 def _against_hanging(service: Service) -> tuple[Words, ...]:
@@ -131,14 +129,18 @@ def _against_hanging(service: Service) -> tuple[Words, ...]:
     schedule = extensions.parse_stored(service.spec).schedule
     if schedule is not None and schedule.overlap == "allow":  # a forced run would stop no other
         return _logs(service), limit
-    return _logs(service), "stop it, and start a new run: " + update(service, "--force"), limit
+    return (
+        _logs(service),
+        "stop it, and start a new run: " + update_command(service, "--force"),
+        limit,
+    )
 
 
 def _change(service: Service, *flags: str) -> Words:
     """Return how to change a job. The cluster would undo a change of one of its backup jobs."""
     if of := extensions.parse_stored(service.spec).backup_of:
         return f"set {' '.join(flags[:2])} on the job that --backup-by of {of} names"
-    return update(service, *flags)
+    return update_command(service, *flags)
 
 
 def _logs(service: Service) -> Words:

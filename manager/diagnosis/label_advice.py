@@ -11,7 +11,7 @@ from common.model.remedy import Words, command
 from common.model.service import Service
 from common.model.task import Task
 from common.node_labels import Slip, slips
-from manager.diagnosis.advice import NAMES_MAX, Advice, listed, update
+from manager.diagnosis.advice import NAMES_MAX, Advice, listed, update_command
 from manager.queries.nodes import name_of, to_type
 from manager.specs import constraint
 from manager.specs.constraint import NODE_LABEL
@@ -59,7 +59,9 @@ def unmet(
             return Advice(tuple(reasons), ("correct the label: " + correction(view, node, found),))
     ways = (way for node in closest[:_TRIED_MAX] for way in _labelling(view, node, texts))
     first = next(ways, "")
-    removal = update(service, *(word for text in wrong for word in ("--constraint-rm", text)))
+    removal = update_command(
+        service, *(word for text in wrong for word in ("--constraint-rm", text))
+    )
     rest = "drop the constraint: " + removal if may_move else ""
     if not first:
         first, rest = rest, "add a node that meets it"

@@ -19,17 +19,13 @@ from common.model.node import Availability, Node, NodeState
 from common.model.service import Service
 from common.model.task import SECOND, Task
 from common.model.volume import VolumeHome, VolumeRecord
+from common.protocol.problem import Problem
 from common.verdict import State
-from manager.api.manager_status import ManagerInfo
 from manager.api.services import ServiceStatus, status_of
-from manager.diagnosis.problems import (
-    Problem,
-    between_nodes,
-    in_order,
-    manager_problems,
-    node_problems,
-    service_problems,
-)
+from manager.diagnosis.checks import run_checks
+from manager.diagnosis.node_problems import check_node, node_problems
+from manager.diagnosis.service_problems import check_service, in_order, service_problems
+from manager.diagnosis.snapshot import ClusterSnapshot
 from manager.diagnosis.survey import Survey
 from manager.diagnosis.task_advice import waits
 from manager.history.timeline import TimelineEntry
@@ -140,21 +136,19 @@ class Overview:
 
     async def update(
         self,
-        view: View,
-        managers: Sequence[ManagerInfo],
-        history: Sequence[TimelineEntry],
-        others: Iterable[Problem] = (),
+        snapshot: ClusterSnapshot,
+        probed: Iterable[Problem] = (),
         *,
         trying_routes: bool = False,
     ) -> Changes:
         """Return the rows that may have changed since the last call. The first call returns all.
 
-        The event loop does other work after every STEP services. `others` are shown, too.
+        The event loop does other work after every STEP services. `probed` are shown, too.
         """
+        view, nodes = snapshot.view, snapshot.nodes
         names, self._volumes = self._volumes, set()
         self._changed[Service].update(s.id for name in names for s in users.services_of(view, name))
         changed, self._changed = self._changed, {Service: set(), Node: set()}
-        nodes = view.find(Node)
         down = {node.id for node in nodes if node.status.state is NodeState.DOWN}
         ready = {node.id for node in nodes if node.status.state is NodeState.READY}
         # Whether a task counts as running depends on the state of its node.
@@ -162,7 +156,7 @@ class Overview:
             changed[Service] |= {task.service_id for task in view.find(Task, node_id=node_id)}
         self._down, self._ready = down, ready
         survey = Survey(view)
-        leader = next((one.node_id for one in managers if one.leader), "")
+        leader = next((one.node_id for one in snapshot.managers if one.leader), "")
         services: list[ServiceRow] = []
         failing = {
             problem.id
@@ -176,7 +170,7 @@ class Overview:
         for number, id in enumerate(sorted(of_services)):
             if number % STEP == 0:
                 await asyncio.sleep(0)
-            rows = self._update_service(survey, id, of_services[id], history)
+            rows = self._update_service(survey, id, of_services[id], snapshot.history)
             # Of the other services, only failures in the last hour or remedies may have changed.
             if id in changed[Service]:
                 services += rows
@@ -187,7 +181,8 @@ class Overview:
         ]
         present = {row.id for row in services} | {row.id for row in machines}
         removed = sorted((changed[Service] | changed[Node]) - present - {""})
-        problems = [*manager_problems(managers, nodes), *between_nodes(view, nodes), *others]
+        # These two checks are costly, so they have run above, only for what has changed.
+        problems = [*run_checks(snapshot, skip=(node_problems, service_problems)), *probed]
         problems += [problem for own in self._problems.values() for problem in own]
         shown = tuple(in_order(sorted(problems, key=attrgetter("name"))))
         is_same, self._shown = shown == self._shown, shown
@@ -216,7 +211,7 @@ class Overview:
             self._waiting.add(id)
         tasks.sort(key=attrgetter("created_at", "id"))  # as `find` does
         status = status_of(service, tasks, self._down)
-        self._problems[id] = tuple(service_problems(survey, service, tasks, status, history))
+        self._problems[id] = tuple(check_service(survey, service, tasks, status, history))
         return [_service_row(service, status, progress.of_service(view, service, None).state)]
 
     def _update_node(self, view: View, id: str, tasks: list[Task], leader_id: str) -> list[NodeRow]:
@@ -225,7 +220,7 @@ class Overview:
         if node is None:
             self._problems.pop(id, None)
             return []
-        self._problems[id] = tuple(node_problems(view, node))
+        self._problems[id] = tuple(check_node(view, node))
         return [_node_row(node, tasks, id == leader_id)]
 
 

@@ -11,23 +11,16 @@ from common.model.node import SHARED_MTU_MIN, LostPath, Node, NodeState
 from common.model.remedy import Words, command, program
 from common.model.service import Service
 from common.protocol.path_checks import PathReport
+from common.protocol.problem import Problem
 from common.releases import numbers
+from manager.diagnosis.snapshot import ClusterSnapshot
+from manager.queries.nodes import name_of
 from manager.store.view import View
 
 NETWORK = "network"  # name of the problems that concern all services with networks or ports
 _NAMED_MAX = 5
 _SETTINGS = "/etc/shoal/shoald.toml"
 _RESTART = program("systemctl", "restart", "shoald")
-
-
-class Finding(NamedTuple):
-    """A problem of the cluster as a whole."""
-
-    severity: str
-    name: str
-    text: str
-    reasons: Sequence[str]
-    remedy: Words
 
 
 class _Pair(NamedTuple):
@@ -46,13 +39,13 @@ class _Pair(NamedTuple):
     def refusals(self) -> list[tuple[str, str]]:
         """Return the name of each node that drops overlay packets, with their source."""
         ends = (self.near, self.path.refused_here), (self.far, self.path.refused_there)
-        return [(_name(node), source) for node, sources in ends for source in sources]
+        return [(name_of(node), source) for node, sources in ends for source in sources]
 
 
-def findings(view: View, nodes: Sequence[Node]) -> Iterator[Finding]:
+def path_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
     """Yield what is wrong between the nodes that are ready."""
-    ready = sorted((node for node in nodes if node.status.state is NodeState.READY), key=_name)
-    yield from _lost(view, _pairs(ready))
+    ready = sorted((n for n in snapshot.nodes if n.status.state is NodeState.READY), key=name_of)
+    yield from _lost(snapshot.view, _pairs(ready))
     yield from _lossy(ready)
     yield from _conntrack(ready)
     yield from _clocks(ready)
@@ -61,7 +54,7 @@ def findings(view: View, nodes: Sequence[Node]) -> Iterator[Finding]:
 
 def in_reports(
     view: View, nodes: Sequence[Node], reports: Mapping[str, PathReport]
-) -> list[Finding]:
+) -> list[Problem]:
     """Return what is wrong according to reports that `nodes` made at the same time, by node id."""
     by_index = {node.index: node for node in nodes if node.id in reports}
     found: dict[frozenset[str], _Pair] = {}
@@ -83,7 +76,7 @@ def in_reports(
     return list(_lost(view, list(found.values())))
 
 
-def _lost(view: View, pairs: Sequence[_Pair]) -> Iterator[Finding]:
+def _lost(view: View, pairs: Sequence[_Pair]) -> Iterator[Problem]:
     port = next((cluster.data_path_port for cluster in view.find(Cluster)), 0)
     if closed := [pair for pair in pairs if not pair.path.largest and not pair.refusals]:
         yield _closed(closed, port)
@@ -111,12 +104,12 @@ def _pairs(nodes: Sequence[Node]) -> list[_Pair]:
     return list(found.values())
 
 
-def _closed(pairs: Sequence[_Pair], port: int) -> Finding:
-    return Finding(
+def _closed(pairs: Sequence[_Pair], port: int) -> Problem:
+    return _problem(
         "error",
         NETWORK,
         f"overlay networks and published ports fail between some nodes: {port}/udp is blocked",
-        _some([f"no packet passes {pair}" for pair in pairs]),
+        [f"no packet passes {pair}" for pair in pairs],
         f"open {port}/udp between these addresses, in both directions: at your provider, "
         "and on the machines (run there: "
         + command("check")
@@ -125,19 +118,19 @@ def _closed(pairs: Sequence[_Pair], port: int) -> Finding:
     )
 
 
-def _refused(pairs: Sequence[_Pair], port: int) -> Finding:
+def _refused(pairs: Sequence[_Pair], port: int) -> Problem:
     name, source = pairs[0].refusals[0]
     reasons = [
         f"no packet passes {pair}; "
         + ", ".join(f"{name} drops packets from {source}" for name, source in pair.refusals)
         for pair in pairs
     ]
-    return Finding(
+    return _problem(
         "error",
         NETWORK,
         f"overlay traffic ({port}/udp) is lost between some nodes, and arrives from addresses that "
         "no node has",
-        _some(reasons),
+        reasons,
         f"if {source} is your router, switch its masquerading off for {port}/udp, or add "
         f'data_path_sources = ["{source}"] to {_SETTINGS} on {name} and run there: '
         + _RESTART
@@ -145,20 +138,20 @@ def _refused(pairs: Sequence[_Pair], port: int) -> Finding:
     )
 
 
-def _narrow(pairs: Sequence[_Pair], port: int) -> Finding:
+def _narrow(pairs: Sequence[_Pair], port: int) -> Problem:
     worst = min(pairs, key=lambda pair: pair.path.largest)
     size = worst.path.largest
-    where = _name(worst.near) if size >= SHARED_MTU_MIN else "every node"
-    return Finding(
+    where = name_of(worst.near) if size >= SHARED_MTU_MIN else "every node"
+    return _problem(
         "error",
         NETWORK,
         f"large packets to {port}/udp are lost between some nodes, so large answers hang",
-        _some([f"{pair.path.largest} bytes pass {pair}, but not the full size" for pair in pairs]),
+        [f"{pair.path.largest} bytes pass {pair}, but not the full size" for pair in pairs],
         f"add mtu = {size} to {_SETTINGS} on {where} and run there: " + _RESTART,
     )
 
 
-def _lossy(nodes: Sequence[Node]) -> Iterator[Finding]:
+def _lossy(nodes: Sequence[Node]) -> Iterator[Problem]:
     places = {node.id: _place(node) for node in nodes}
     if pairs := {
         " and ".join(sorted((places[node.id], places[id])))
@@ -166,74 +159,78 @@ def _lossy(nodes: Sequence[Node]) -> Iterator[Finding]:
         for id in (node.checks.lossy if node.checks else ())
         if id in places
     }:
-        yield Finding(
+        yield _problem(
             "warning",
             NETWORK,
             "there is packet loss between some nodes, so requests may be slow",
-            _some([f"some packets are lost between {pair}" for pair in sorted(pairs)]),
+            [f"some packets are lost between {pair}" for pair in sorted(pairs)],
             "see whether their links are saturated, or tell your provider. To find the place, run "
             "there: " + program("mtr", "--report", "ADDRESS"),
         )
 
 
-def _conntrack(nodes: Sequence[Node]) -> Iterator[Finding]:
+def _conntrack(nodes: Sequence[Node]) -> Iterator[Problem]:
     sizes = [(node, node.checks.conntrack_full) for node in nodes if node.checks]
     if full := [(node, size) for node, size in sizes if size]:
         setting = f"net.netfilter.nf_conntrack_max={2 * max(size for _, size in full)}"
-        yield Finding(
+        yield _problem(
             "error",
             NETWORK,
             "the conntrack table of some nodes is full or nearly so; the kernel then drops new "
             "connections",
-            _some([f"{_name(node)} has room for {size} connections" for node, size in full]),
+            [f"{name_of(node)} has room for {size} connections" for node, size in full],
             "run there: "
             + program("sysctl", "-w", setting)
             + "; to keep it, add it to a file in /etc/sysctl.d",
         )
 
 
-def _clocks(nodes: Sequence[Node]) -> Iterator[Finding]:
+def _clocks(nodes: Sequence[Node]) -> Iterator[Problem]:
     offsets = [(node, node.checks.clock_s) for node in nodes if node.checks]
     if reasons := [
-        f"{_name(node)} is {abs(offset)} s {'ahead of' if offset > 0 else 'behind'} the leader"
+        f"{name_of(node)} is {abs(offset)} s {'ahead of' if offset > 0 else 'behind'} the leader"
         for node, offset in offsets
         if offset
     ]:
-        yield Finding(
+        yield _problem(
             "warning",
             "clocks",
             "the clocks of the nodes differ: logs are out of order, and new certificates may be "
             "refused",
-            _some(reasons),
+            reasons,
             "run on these nodes and on the leader: " + program("timedatectl", "set-ntp", "true"),
         )
 
 
-def _releases(nodes: Sequence[Node]) -> Iterator[Finding]:
+def _releases(nodes: Sequence[Node]) -> Iterator[Problem]:
     releases = [(node, node.description.engine.engine_version[:40]) for node in nodes]
     newest = max((release for _, release in releases), key=numbers, default="")
     if reasons := [
-        f"{_name(node)} has {release}"
+        f"{name_of(node)} has {release}"
         for node, release in releases
         if release and numbers(release) < numbers(newest)
     ]:
-        yield Finding(
+        yield _problem(
             "warning",
             "releases",
             f"some nodes have an older release than {newest}, and lack its features",
-            _some(reasons),
+            reasons,
             f"install release {newest} on them, one after the other: first managers, then workers",
         )
 
 
-def _some(reasons: Sequence[str]) -> Sequence[str]:
-    more = len(reasons) - _NAMED_MAX
-    return [*reasons[:_NAMED_MAX], f"and {more} more"] if more > 0 else reasons
+def _problem(severity: str, name: str, text: str, reasons: Sequence[str], remedy: Words) -> Problem:
+    if (more := len(reasons) - _NAMED_MAX) > 0:
+        reasons = [*reasons[:_NAMED_MAX], f"and {more} more"]
+    return Problem(
+        severity=severity,
+        kind="cluster",
+        name=name,
+        text=text,
+        reasons=tuple(reasons),
+        remedy=remedy,
+    )
 
 
 def _place(node: Node) -> str:
-    return f"{_name(node)} ({node.status.addr})"
-
-
-def _name(node: Node) -> str:
-    return node.description.hostname or node.id
+    return f"{name_of(node)} ({node.status.addr})"

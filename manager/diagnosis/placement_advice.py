@@ -6,12 +6,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from common.model import project_mounts
 from common.model.caller import restricted_caller
 from common.model.node import Availability, Node, NodeState
-from common.model.remedy import Words, alternatives, command, joined, program
+from common.model.remedy import Remedy, Words, alternatives, command, joined, program
 from common.model.service import Service
 from common.model.task import Task, TaskState, TaskStatus
 from common.model.volume import is_path
 from manager.diagnosis import cluster_volume_advice, label_advice, resource_advice, volume_problems
-from manager.diagnosis.advice import Advice, all_of, fewer, listed, start, update
+from manager.diagnosis.advice import Advice, all_of, fewer, listed, start, update_command
 from manager.diagnosis.survey import Case, Refusal, Survey
 from manager.orchestrator.reconcile_state import key_of
 from manager.orchestrator.update import is_under_way, starts_first
@@ -32,8 +32,8 @@ def without_node(survey: Survey, service: Service, tasks: Sequence[Task]) -> Adv
     view, task = survey.view, tasks[0]
     if survey.is_spent:
         return Advice((), ("see what the nodes lack: " + command("why", service.spec.name),))
-    if task.id and (finding := volume_problems.waiting(view, service, task)):
-        return Advice(finding.reasons, alternatives(finding.remedy))
+    if task.id and (problem := volume_problems.waiting(view, service, task)):
+        return Advice(problem.reasons, alternatives(Remedy(problem.remedy_parts)))
     located = homes.locate_all(view, service, task.slot, task.spec)
     home = next((location for location in located if location.node_id), None)
     if home is not None and is_path(home.volume) and not fits(view, home.node_id, task.spec):
@@ -122,7 +122,9 @@ def _blocked_by_own_task(survey: Survey, service: Service, task: Task) -> Advice
             return Advice((reason,), ("wait: it stops by itself",), passes=True)
         if is_under_way(service) and starts_first(service):
             is_back = service.update_status and service.update_status.state == "rollback_started"
-            order = update(service, f"--{'rollback' if is_back else 'update'}-order", "stop-first")
+            order = update_command(
+                service, f"--{'rollback' if is_back else 'update'}-order", "stop-first"
+            )
             reason = f"the old task on {name_of(node)} has what the new one needs, and stops last"
             return Advice((reason,), ("let the old task stop first: " + order,))
     return None
@@ -164,7 +166,7 @@ def _plugins(case: Case) -> Advice:
     wanted = spec.log_driver.name if spec.log_driver is not None else ""
     return Advice(
         (f"{name_of(node)} has no log driver {wanted}, only {listed(logs, 10)}",),
-        ("use another one: " + update(case.service, "--log-driver", "json-file"),),
+        ("use another one: " + update_command(case.service, "--log-driver", "json-file"),),
     )
 
 
@@ -204,7 +206,7 @@ def _platform(case: Case) -> Advice:
     return Advice(
         (f"its image is for {listed(wanted)}; {nodes}",),
         (
-            "use an image for these nodes: " + update(case.service, "--image", "IMAGE"),
+            "use an image for these nodes: " + update_command(case.service, "--image", "IMAGE"),
             "add a node that fits the image",
         ),
     )
@@ -260,7 +262,7 @@ def other_ports(service: Service, task: Task, taken: set[tuple[str, int]]) -> Wo
         if (port.protocol, port.published_port) in taken:
             flags += ["--publish-rm", f"{port.target_port}/{port.protocol}", "--publish-add"]
             flags.append(f"mode=host,target={port.target_port},protocol={port.protocol}")
-    return "let each node choose a free port: " + update(service, *flags)
+    return "let each node choose a free port: " + update_command(service, *flags)
 
 
 def _max_replicas(case: Case) -> Advice:
@@ -271,7 +273,7 @@ def _max_replicas(case: Case) -> Advice:
     return Advice(
         (f"its limit of {most} per node is reached on {case.names}",),
         (
-            "raise the limit: " + update(case.service, "--replicas-max-per-node", limit),
+            "raise the limit: " + update_command(case.service, "--replicas-max-per-node", limit),
             *case.more_nodes,
             *fewer(case.service, len(case.tasks)),
         ),
@@ -322,7 +324,7 @@ def _softened(owner: Service, named: Service | None, filter: Filter) -> Iterator
 
     if soft:
         kept = flag(f"--{word}", [rule for rule in must if rule not in soft])
-        yield update(owner, *kept, *flag(f"--prefer-{word}", [*soft, *should]))
+        yield update_command(owner, *kept, *flag(f"--prefer-{word}", [*soft, *should]))
 
 
 ADVISERS: Mapping[Need, Callable[[Case], Advice]] = {

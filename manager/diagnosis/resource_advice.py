@@ -4,7 +4,7 @@ import bisect
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
-from manager.diagnosis.advice import Advice, listed, update
+from manager.diagnosis.advice import Advice, listed, update_command
 from manager.diagnosis.survey import Case, Refusal
 from manager.queries.nodes import name_of
 from manager.scheduler.nodeinfo import NodeInfo
@@ -49,7 +49,7 @@ def too_little(case: Case) -> Advice:
         if amount < resource.asked:
             flags += resource.flags(amount)
         room = _room(free, room, amount)
-    ways = ("reserve less: " + update(service, *flags),) if flags else ()
+    ways = ("reserve less: " + update_command(service, *flags),) if flags else ()
     others = f"let other services reserve less on {case.names}"
     return Advice(tuple(reasons), (*ways, *case.more_nodes, others))
 

@@ -13,9 +13,9 @@ from common.model.remedy import OR, Words, command
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.probes.http_probe import RESPONSE_S
+from common.protocol.problem import Problem
 from common.waiting import at_most
-from manager.diagnosis.advice import listed, update
-from manager.diagnosis.problems import REASONS_MAX, Problem
+from manager.diagnosis.advice import REASONS_MAX, listed, update_command
 from manager.queries.nodes import name_of
 from manager.routes import proxy_service
 from manager.routes.listing import routes_of
@@ -76,11 +76,8 @@ def traffic_problems(
             if (found := traffic.lasting_errors(route.name, min(starts), now))
         }
         if failing:
-            yield Problem(
-                severity="error",
-                kind="service",
-                id=service.id,
-                name=service.spec.name,
+            yield Problem.for_service(
+                service,
                 text=f"answers with errors at {listed(failing)}",
                 since=min(one.at for one in failing.values()),
                 reasons=tuple(
@@ -104,7 +101,7 @@ def _proxy_problems(view: View, hanging: list[Node]) -> Iterator[Problem]:
             name=routes.PROXY,
             text=f"does not answer on {listed(map(name_of, hanging))}",
             reasons=("its task takes connections there, but hangs or is overloaded",),
-            remedy="replace its tasks: " + update(proxy, "--force"),
+            remedy="replace its tasks: " + update_command(proxy, "--force"),
         )
 
 
@@ -132,7 +129,7 @@ def route_problems(view: View, found: Iterable[RouteStatus]) -> Iterator[Problem
 def _cause(view: View, service: Service, route: RouteStatus) -> tuple[str, Words] | None:
     """Return the reason why `route` does not answer, and the remedy; or None."""
     if (proxy := proxy_service.find(view)) is None:
-        return f"service {routes.PROXY} was removed", "create it again: " + update(service)
+        return f"service {routes.PROXY} was removed", "create it again: " + update_command(service)
     if not route.proxies:
         return "no proxy runs on any node", "see why: " + command("why", routes.PROXY)
     if route.answer == routes.NO_ROUTE:
@@ -142,7 +139,7 @@ def _cause(view: View, service: Service, route: RouteStatus) -> tuple[str, Words
             + command("service", "logs", routes.PROXY)
             + OR
             + "replace the proxy's tasks: "
-            + update(proxy, "--force"),
+            + update_command(proxy, "--force"),
         )
     if route.answer == routes.NO_TASK:
         return (
@@ -158,7 +155,7 @@ def _cause(view: View, service: Service, route: RouteStatus) -> tuple[str, Words
             + command("service", "logs", service.spec.name)
             + OR
             + "if it hangs, add a health check, and replace its tasks: "
-            + update(service, "--force"),
+            + update_command(service, "--force"),
         )
     if route.maintenance:
         return f"{route.result} with Retry-After", "end the application's maintenance mode"

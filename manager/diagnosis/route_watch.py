@@ -5,8 +5,8 @@ import datetime as dt
 
 from common.model.base import ZERO_TIME
 from common.model.service import Service
-from manager.diagnosis.every_problem import request_problems
-from manager.diagnosis.problems import Problem
+from common.protocol.problem import Problem
+from manager.diagnosis.checks import probe_routes
 from manager.diagnosis.route_problems import traffic_problems
 from manager.routes.traffic import Traffic
 from manager.store.view import View
@@ -36,7 +36,7 @@ class RouteWatch:
         versions = {service.id: service.version.index for service in routed}
         is_due = abs(now - self._began) >= (PAUSE_AFTER_PROBLEM if self._found else PAUSE)
         if self._task is None and (is_due or versions != self._tried):
-            requests = request_problems(whole, routed, self._own_id)
+            requests = probe_routes(whole, routed, self._own_id)
             self._task = asyncio.create_task(requests)  # noqa: TID251  # `result` raises its error
             self._trying, self._began = versions, now
         self.has_untried = not versions.keys() <= self._tried.keys()

@@ -18,7 +18,7 @@ from common.model.task import Task, TaskState
 from common.reasons import START_OVERDUE, Reason
 from manager.control.chunked import by_age
 from manager.diagnosis import failure_advice, placement_advice
-from manager.diagnosis.advice import Advice, counted, fewer, listed, start, update
+from manager.diagnosis.advice import Advice, counted, fewer, listed, start, update_command
 from manager.diagnosis.survey import Survey
 from manager.diagnosis.volume_change_advice import remedy_for_delay
 from manager.local_volumes import changes
@@ -116,7 +116,7 @@ def for_dependencies(view: View, service: Service) -> Advice:
         return Advice((), (f"correct the command --backup-before of service {wishes.backup_of}",))
     unmet = dict(dependencies.unmet(view, service))
     kept = ",".join(f"{d.name}:{d.condition}" for d in wishes.depends_on if d not in unmet)
-    without = "do not wait for it: " + update(service, "--depends-on", kept)
+    without = "do not wait for it: " + update_command(service, "--depends-on", kept)
     if missing := listed(shlex.quote(dep.name) for dep, found in unmet.items() if found is None):
         return Advice((), (f"create the service {missing}", without))
     queue, seen = deque(filter(None, unmet.values())), {service.id}
@@ -166,7 +166,7 @@ def _without_addresses(view: View, service: Service, tasks: Sequence[Task]) -> A
             added = f"name={new}{aliases}" if aliases else new
             steps = (
                 command("network", "create", "--driver", "overlay", *_flags_of(network), new),
-                update(service, "--network-rm", name, "--network-add", added),
+                update_command(service, "--network-rm", name, "--network-add", added),
             )
             way = "move it, and the services that it talks to, to a new network: " + joined(
                 "; ", steps
@@ -184,7 +184,7 @@ def _without_addresses(view: View, service: Service, tasks: Sequence[Task]) -> A
     for port in ports:
         if port.publish_mode != "host" and (port.protocol, port.published_port) in used:
             target = f"{port.target_port}/{port.protocol}"
-            change = update(service, "--publish-rm", target, "--publish-add", target)
+            change = update_command(service, "--publish-rm", target, "--publish-add", target)
             return Advice((), ("let the cluster choose a free port: " + change,))
     return Advice((), ("free what is named, or change the service's networks or ports",))
 
@@ -208,7 +208,9 @@ def _on_lost_nodes(view: View, service: Service, tasks: Sequence[Task]) -> Itera
     if down := [n for n in nodes if n is not None and n.status.state is NodeState.DOWN]:
         ways = [start(down[0])]
         if service.spec.mode.replicated and not has_local_data(service.spec.task_template):
-            ways.append("replace them without waiting: " + update(service, "--loss-grace", "0s"))
+            ways.append(
+                "replace them without waiting: " + update_command(service, "--loss-grace", "0s")
+            )
         names = listed(map(name_of, down))
         yield Advice((f"it has tasks on a node that is down: {names}",), tuple(ways))
 
@@ -241,7 +243,7 @@ def start_again(service: Service) -> Words:
         return (
             f"if the cause is gone, repeat the restore of {of}" + OR + "leave it at that: " + remove
         )
-    return "if the cause is gone, start it again: " + update(service, "--force")
+    return "if the cause is gone, start it again: " + update_command(service, "--force")
 
 
 def after_end(view: View, service: Service, tasks: Sequence[Task], ended: Task) -> Advice:
@@ -260,11 +262,11 @@ def after_end(view: View, service: Service, tasks: Sequence[Task], ended: Task) 
     context = ServiceContext(
         service, lambda id: view.get(Node, id), now=ended.updated_at, new_id=str
     )
-    again = update(service, "--force")
+    again = update_command(service, "--force")
     delays = [t.start_after - t.created_at for t in slot.active if t.start_after and waits(t)]
     if has_given_up(context, slot):
         if is_done and is_server(service):
-            always = update(service, "--restart-condition", "any", "--force")
+            always = update_command(service, "--restart-condition", "any", "--force")
             return Advice(tuple(reasons), ("start it now, and whenever it ends: " + always,))
         if is_done:  # as its restart policy wants it
             return Advice(tuple(reasons), ("to run it again: " + again,), passes=True)

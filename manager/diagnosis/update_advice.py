@@ -7,7 +7,7 @@ from common.model.remedy import Words, command
 from common.model.service import Service
 from common.model.task import Task
 from manager.diagnosis import failure_advice, task_advice
-from manager.diagnosis.advice import Advice, update
+from manager.diagnosis.advice import Advice, update_command
 from manager.diagnosis.survey import Survey
 from manager.orchestrator import dependencies
 from manager.orchestrator.reconcile_state import has_exited
@@ -27,7 +27,7 @@ def paused(survey: Survey, service: Service, tasks: Sequence[Task]) -> Advice:
         ways = failure_advice.ways_out(service, failed, _place(view, failed))
     elif not (found := task_advice.advice_for(survey, service, new)).passes:
         reasons, ways = (*reasons, *found.reasons), found.ways
-    again = "if the cause is gone, try again: " + update(service, "--force")
+    again = "if the cause is gone, try again: " + update_command(service, "--force")
     return Advice(reasons, (*ways, again, *_back(service)))
 
 

@@ -7,14 +7,16 @@ from common.model.remedy import OR, command, program
 from common.model.service import Service
 from common.model.task import Task
 from common.model.volume_outcome import VolumeOutcome
+from common.protocol.problem import Problem
 from common.reasons import Reason
-from manager.diagnosis.problems import Problem
+from manager.diagnosis.snapshot import ClusterSnapshot
 from manager.diagnosis.volume_change_advice import remedy_for_delay
 from manager.local_volumes import changes, outcomes
 from manager.store.view import View
 
 
-def volume_change_problems(view: View) -> Iterator[Problem]:
+def volume_change_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
+    view = snapshot.view
     for outcome in filter(outcomes.is_news, view.find(VolumeOutcome)):
         yield from _failed(view, outcome)
     for service in view.all(Service):

@@ -11,8 +11,9 @@ from common.model.service import Service
 from common.model.task import Task, TaskSpec
 from common.model.volume import VolumeCopy, is_path
 from common.protocol.local_volumes import LocalVolume
+from common.protocol.problem import Problem
 from common.reasons import Reason
-from manager.diagnosis.advice import start, update
+from manager.diagnosis.advice import start, update_command
 from manager.queries import nodes
 from manager.queries.nodes import name_of, obstacle
 from manager.specs import constraint, extensions, local_volumes
@@ -22,14 +23,14 @@ from manager.specs.local_volumes import Scope
 from manager.specs.task_dirty import constraints
 from manager.store.view import View
 from manager.volume_backups.backup_jobs import is_behind, job_of
-from manager.volume_rules import hazards, homes, records, sharing, users
-from manager.volume_rules.hazards import SHOWN_MAX, Finding
+from manager.volume_rules import homes, records, remedies, sharing, users
 from manager.volume_rules.homes import Location
 from manager.volume_rules.nodes import is_sent_away, reference
 from manager.volume_rules.old_copies import OldCopies
+from manager.volume_rules.remedies import SHOWN_MAX
 
 
-def waiting(view: View, service: Service, task: Task) -> Finding | None:
+def waiting(view: View, service: Service, task: Task) -> Problem | None:
     """Return why `task` gets no node, if that has to do with the files of its volumes."""
     if task.status.state.has_node or not task.status.err:
         return None
@@ -42,7 +43,7 @@ def waiting(view: View, service: Service, task: Task) -> Finding | None:
     for other, volume in homes.second_writer(view, service, task).values():
         if task.status.subject == volume and task.status.reason is not Reason.VOLUME_HOME:
             reason = homes.second_writer_reason(other, volume)
-            return Finding(reason, hazards.allow_twin(service, other))
+            return Problem.for_service(service, reason, remedies.allow_twin(service, other))
     found = homes.locate_all(view, service, task.slot, task.spec)
     known = [location for location in found if location.node_id]
     text = homes.waiting_reason(view, found, task.spec) or task.status.err
@@ -57,21 +58,23 @@ def waiting(view: View, service: Service, task: Task) -> Finding | None:
         in_the_way = [c for c in location.copies if not known or c.node_id == known[0].node_id]
         in_the_way = [copy for copy in in_the_way if not obstacle(view, copy.node_id, task.spec)]
         if location.doubt or in_the_way:
-            sizes = map(hazards.described, location.copies[:SHOWN_MAX])
-            return Finding(text, _choose(view, service, location, in_the_way), tuple(sizes))
+            sizes = map(remedies.described, location.copies[:SHOWN_MAX])
+            return Problem.for_service(
+                service, text, _choose(view, service, location, in_the_way), tuple(sizes)
+            )
     if len({location.node_id for location in known}) > 1:
-        return Finding(text, _bring_together(view, service, known))
+        return Problem.for_service(service, text, _bring_together(view, service, known))
     if known and is_path(known[0].volume) and is_sent_away(view, known[0].node_id, task):
         return None  # a new constraint has sent it elsewhere
     if known and not obstacle(view, known[0].node_id, task.spec):
         # If the home lacks something else, `placement_advice.py` finds that.
         return _taken_by_replica(view, service, task, known[0])
     if known:
-        return Finding(text, _reach_home(view, service, known))
+        return Problem.for_service(service, text, _reach_home(view, service, known))
     return _kept_by_constraints(view, service, task)
 
 
-def _taken_by_replica(view: View, service: Service, task: Task, at: Location) -> Finding | None:
+def _taken_by_replica(view: View, service: Service, task: Task, at: Location) -> Problem | None:
     """Explain a first replica that cannot join another one, which runs at the home."""
     setting = sharing.spread_by(view, service, ())
     kind = sharing.of(view, service, records.get(view, at.volume))
@@ -79,9 +82,10 @@ def _taken_by_replica(view: View, service: Service, task: Task, at: Location) ->
     there = {one.slot for one in tasks if one.node_id == at.node_id}
     if not setting or kind is not sharing.Sharing.UNSAID or not there or task.slot in there:
         return None
-    return Finding(
+    return Problem.for_service(
+        service,
         f"waits for {at.hostname}, which has its volume {at.volume} and runs another replica",
-        "if each node may have its own files: " + hazards.label(service, local_volumes.PER_NODE),
+        "if each node may have its own files: " + remedies.label(service, local_volumes.PER_NODE),
         (f"the first replica runs at the home, and {setting} keeps the replicas apart",),
     )
 
@@ -93,8 +97,8 @@ def _choose(
     # What is on the node of a lost copy is a new, empty volume.
     copies = [copy for copy in location.copies if not copy.is_lost]
     present = (c for c in copies if not nodes.successor(view, c.node_id, c.hostname))
-    ids = [copy.node_id for copy in present if hazards.can_be_home(view, volume, copy.node_id)]
-    ways = [hazards.set_home(view, volume, id) for id in ids[:SHOWN_MAX]]
+    ids = [copy.node_id for copy in present if remedies.can_be_home(view, volume, copy.node_id)]
+    ways = [remedies.set_home(view, volume, id) for id in ids[:SHOWN_MAX]]
     use = "use the files of one node: " + joined(OR, ways) + OR if ways else ""
     if not location.doubt:
         node = reference(view, in_the_way[0])
@@ -103,16 +107,16 @@ def _choose(
     is_unseen = record.is_outdated and all(copy.generation < record.latest for copy in copies)
     if is_unseen and not all(nodes.is_ready(view, node.id) for node in view.all(Node)):
         use = "start the other nodes" + OR + use
-    if hazards.can_restore(view, service, volume):
-        use += hazards.from_backup(view, service, volume) + OR
+    if remedies.can_restore(view, service, volume):
+        use += remedies.from_backup(view, service, volume) + OR
     services = users.services_of(view, volume)
     tasks = (task for one in services for task in users.tasks_with(view, one, volume))
     forget = command("volume", "forget", volume)
     if placed := [task for task in tasks if nodes.is_placed(task)]:  # `forget` would refuse
-        if hazards.can_be_home(view, volume, node_id := placed[0].node_id):
-            return use + "keep the present files: " + hazards.set_home(view, volume, node_id)
+        if remedies.can_be_home(view, volume, node_id := placed[0].node_id):
+            return use + "keep the present files: " + remedies.set_home(view, volume, node_id)
         running = [one for one in services if any(task.service_id == one.id for task in placed)]
-        return use + "start empty: " + hazards.while_stopped(running, forget)
+        return use + "start empty: " + remedies.while_stopped(running, forget)
     return use + "start empty: " + forget
 
 
@@ -143,12 +147,12 @@ def _bring_together(view: View, service: Service, known: list[Location]) -> Word
     node = nodes.to_type(view, to.node_id)
     move = command("volume", "move", "--from", nodes.to_type(view, at.node_id), at.volume, node)
     if service.update_status is not None and "completed" not in service.update_status.state:
-        move = hazards.while_stopped([service], move)  # a move does not interrupt an update
+        move = remedies.while_stopped([service], move)  # a move does not interrupt an update
     if not has_copy:
         return move
     return (
         f"use the other files of {at.volume} that {to.hostname} has: "
-        + hazards.set_home(view, at.volume, to.node_id)
+        + remedies.set_home(view, at.volume, to.node_id)
         + OR
         + "replace them: "
         + command("volume", "rm", "--node", node, at.volume)
@@ -178,9 +182,9 @@ def _undoings(view: View, volume: str) -> list[Remedy]:
         with contextlib.suppress(Conflict):  # set-home lists the choices
             chosen = OldCopies(at.hostname, there).choose(volumes, named)
             named = [copy for name, copy in chosen.items() if copy and copy != name]
-        go_back = hazards.set_home(view, volume, at.node_id, *named)
+        go_back = remedies.set_home(view, volume, at.node_id, *named)
         use = f"use the earlier files in {', '.join(named)} on {at.hostname}: "
-        return use + hazards.unhindered(view, volume, go_back)
+        return use + remedies.unhindered(view, volume, go_back)
 
     return [
         way(old.id, copy)
@@ -204,7 +208,7 @@ def _reach_home(view: View, service: Service, known: list[Location]) -> Words:
             return command("node", "activate", nodes.to_type(view, node.id)) + OR + move
         unmet = nodes.unmet(node, service.spec.task_template)
         flags = (word for text in unmet for word in ("--constraint-rm", text))
-        drop = OR + "drop it: " + update(service, *flags) if unmet else ""
+        drop = OR + "drop it: " + update_command(service, *flags) if unmet else ""
         return f"let {home} meet the constraint again" + drop + OR + move
     if node is not None and node.description.warnings_of(Reason.DISK_FULL, Reason.MANAGER_PAUSED):
         return f"free space on the disk of {home}, and start it"
@@ -216,23 +220,23 @@ def _reach_home(view: View, service: Service, known: list[Location]) -> Words:
     ways: list[Words] = [f"let {home} join again with its disk" if has_left else f"start {home}"]
     # Directories, and the volumes of release 0.3.0, have no marks that would show it.
     if again is not None and (record.is_path or any(c.node_id == again.id for c in others)):
-        use = hazards.set_home(view, volume, again.id)
+        use = remedies.set_home(view, volume, again.id)
         ways, others = [f"{home} has joined again; use its files: " + use], []
     elif again is not None:
         ways = []
-    if hazards.can_restore(view, service) and not record.is_path:
-        ways.append(hazards.from_backup(view, service, volume))
-    if others := [copy for copy in others if hazards.can_be_home(view, volume, copy.node_id)]:
+    if remedies.can_restore(view, service) and not record.is_path:
+        ways.append(remedies.from_backup(view, service, volume))
+    if others := [copy for copy in others if remedies.can_be_home(view, volume, copy.node_id)]:
         ways.append(
             f"use the copy on {others[0].hostname}, which may be older: "
-            + hazards.set_home(view, volume, others[0].node_id)
+            + remedies.set_home(view, volume, others[0].node_id)
         )
     ways += [move] if record.is_path else _undoings(view, volume)
     ways.append("start empty: " + command("volume", "forget", *(k.volume for k in known)))
     return joined(OR, ways)
 
 
-def _kept_by_constraints(view: View, service: Service, task: Task) -> Finding | None:
+def _kept_by_constraints(view: View, service: Service, task: Task) -> Problem | None:
     """Explain a task whose files have no home, but whose constraints keep it where they are.
 
     Removing the constraint, the usual remedy, would start it without them.
@@ -257,12 +261,12 @@ def _kept_by_constraints(view: View, service: Service, task: Task) -> Finding | 
         remedy += (
             OR + "move the files: " + command("volume", "move", "--from", typed, plain[0], "NODE")
         )
-    return Finding(
-        f"waits for {name}, which {why}; on another node it would lack its files", remedy
+    return Problem.for_service(
+        service, f"waits for {name}, which {why}; on another node it would lack its files", remedy
     )
 
 
-def without_backups(service: Service) -> Finding | None:
+def without_backups(service: Service) -> Problem | None:
     """Return which volumes of a service with backups are not in them."""
     if extension_labels.BACKUP not in service.spec.labels:
         return None
@@ -273,10 +277,10 @@ def without_backups(service: Service) -> Finding | None:
     if not left_out:
         return None
     text = f"gets no backups of {', '.join(left_out)}"
-    return Finding(text, "change the service", tuple(left_out.values()))
+    return Problem.for_service(service, text, "change the service", tuple(left_out.values()))
 
 
-def without_backup_job(view: View, service: Service) -> Finding | None:
+def without_backup_job(view: View, service: Service) -> Problem | None:
     """Return why the job that the label shoal.backup asks for is missing or outdated."""
     backup = extensions.parse_stored(service.spec).backup
     if backup is None or local_volumes.backup_obstacle(service):
@@ -288,17 +292,20 @@ def without_backup_job(view: View, service: Service) -> Finding | None:
     job = job_of(view, service.spec.name, name)
     text = "has no backup job" if job is None else "has an outdated backup job"
     if template is None:
-        remedy = "create it, or name another one: " + update(service, "--backup-by", "JOB")
-        return Finding(text, remedy, (f"the job {backup.by} does not exist",))
+        remedy = "create it, or name another one: " + update_command(service, "--backup-by", "JOB")
+        return Problem.for_service(service, text, remedy, (f"the job {backup.by} does not exist",))
     if not any(local_volumes.volume_mounts(service.spec.task_template)):
         remedy = f"keep its files in a named volume, or remove its label {extension_labels.BACKUP}"
-        return Finding("gets no backups", remedy, ("a backup job gets only named volumes",))
+        return Problem.for_service(
+            service, "gets no backups", remedy, ("a backup job gets only named volumes",)
+        )
     if not is_behind(view, service, template, job):
         return None
     if job is None and any(not one.pending_delete for one in view.find(Service, name=name.lower())):
         reason = f"another service has the name {name}"
-        return Finding(text, "give that service another name", (reason,))
-    return Finding(
+        return Problem.for_service(service, text, "give that service another name", (reason,))
+    return Problem.for_service(
+        service,
         text,
         'correct what the leader has logged after "cannot back up service"',
         (f"the cluster cannot make {name} from {template.spec.name}",),

@@ -36,7 +36,7 @@ from manager.specs.node_release import EARLY_PULLS, LOCAL_VOLUMES, check_manager
 from manager.store import new_fields
 from manager.store.store import Store, View
 from manager.verdicts.judge import Routes
-from manager.volume_rules import hazards, records
+from manager.volume_rules import records, remedies
 from manager.volume_rules.earlier_homes import MOVED
 from manager.volume_rules.users import is_active, stack_of
 
@@ -301,10 +301,10 @@ def _home(view: View, volume: str, new: Node) -> str:
         raise Conflict(f"volume {volume} is on {hostname} already")
     if node is None or node.status.state is NodeState.DOWN:
         ways = (
-            f"to go on {hazards.from_backup(view, service, volume)!s}"
+            f"to go on {remedies.from_backup(view, service, volume)!s}"
             for user in found[0].users
             for service in view.find(Service, name=user)
-            if hazards.can_restore(view, service, volume)
+            if remedies.can_restore(view, service, volume)
         )
         raise Conflict(
             f"volume {volume} is on {hostname}, which {'is down' if node else 'was removed'}; "

@@ -9,37 +9,29 @@ import posixpath
 import re
 from collections.abc import Collection, Iterable, Sequence
 from pathlib import PurePosixPath
-from typing import NamedTuple
 
 from common.model import extension_labels, project_mounts
 from common.model.mounts import Mount
 from common.model.remedy import OR, Words
 from common.model.service import Service, ServiceSpec
 from common.model.task import ContainerSpec, Task, TaskSpec
+from common.protocol.problem import Problem
 from common.volumes import databases
 from manager.specs.local_volumes import ANYWHERE
 from manager.store.view import View
 
 
-class Loss(NamedTuple):
-    """The texts for one path. `text` follows the name of the service."""
-
-    text: str
-    reason: str
-    remedy: Words
-
-
 def warnings(view: View, service: Service) -> list[str]:
     """Return a warning for each path, as far as the tasks of `service` have shown its image."""
-    return worded(service.spec, of_tasks(service.spec, view.find(Task, service_id=service.id)))
+    return worded(of_tasks(service, view.find(Task, service_id=service.id)))
 
 
-def worded(spec: ServiceSpec, found: Iterable[Loss]) -> list[str]:
-    return [f"{spec.name} {one.text}: {one.reason}; {one.remedy!s}" for one in found]
+def worded(found: Iterable[Problem]) -> list[str]:
+    return [f"{one.name} {one.text}: {one.reasons[0]}; {one.remedy!s}" for one in found]
 
 
-def of_tasks(spec: ServiceSpec, tasks: Sequence[Task]) -> list[Loss]:
-    return losses(spec, reported(tasks, image_of(spec.task_template)))
+def of_tasks(service: Service, tasks: Sequence[Task]) -> list[Problem]:
+    return losses(service, reported(tasks, image_of(service.spec.task_template)))
 
 
 def reported(tasks: Sequence[Task], image: str = "") -> tuple[str, ...] | None:
@@ -69,14 +61,16 @@ def is_concerned(spec: ServiceSpec) -> bool:
     )
 
 
-def losses(spec: ServiceSpec, declared: Sequence[str] | None) -> list[Loss]:
-    """Return what the tasks of `spec` lose, if their image has the VOLUME paths `declared`."""
-    if not is_concerned(spec):
+def losses(service: Service, declared: Sequence[str] | None) -> list[Problem]:
+    """Return what the tasks of `service` lose, if their image has the VOLUME paths `declared`."""
+    if not is_concerned(spec := service.spec):
         return []
     container = spec.task_template.container_spec or ContainerSpec()
     text, mounts = "loses the files in {} whenever its task is replaced", _mounts(container)
     return [
-        Loss(text.format(path), reason, _remedy(spec, path, mounts))
+        Problem.for_service(
+            service, text.format(path), _remedy(spec, path, mounts), [reason], "warning"
+        )
         for path, reason in lost_paths(container, declared).items()
     ]
 

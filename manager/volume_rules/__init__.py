@@ -12,5 +12,6 @@ or the user chose it. While files are split, stale or lost, `shoal why` says so.
   changes     what a placed task, or the user's choice, does to a record
   reports     what a node's report does to a record, and which mark the node gets
   old_copies  which of the copies that were set aside an undo takes
-  hazards     what commands warn of, and `shoal why` reports
+  hazards     what endangers files until the user acts; `change_warnings` adds what a change risks
+  remedies    the commands that both suggest
 """

@@ -116,7 +116,7 @@ def locate(
     elif mounted:
         doubt = f"is on {names_of(copies)}, and has options or a driver on {names_of(mounted)}"
     elif len(found) == 1 or sharing.of(view, service, record, spec) is not Sharing.ONE:
-        # Replicas have left such copies, perhaps in an earlier cluster. `hazards` warns of it.
+        # Replicas have left such copies, perhaps in an earlier cluster. The user is warned.
         first = (marked or found)[0]
         return Location(volume=volume, node_id=first.node_id, hostname=first.hostname)
     else:

@@ -24,6 +24,7 @@ from common.verdict import State, Verdict
 from manager.allocator.allocator import Allocator
 from manager.deployments.deployer import Deployer
 from manager.diagnosis.deployment_problems import deployment_problems
+from manager.diagnosis.snapshot import ClusterSnapshot
 from manager.orchestrator.garbage_collector import GarbageCollector
 from tests.support import build
 from tests.support.fake_agents import FakeAgents, Leader, image_of, running, until
@@ -121,7 +122,10 @@ class Cluster(World):
         return [self.store.view().get(Secret, id).spec.data for id in ids]
 
     def problems(self):
-        return [one.text for one in deployment_problems(self.store.view(), LoopClock().now())]
+        return [
+            one.text
+            for one in deployment_problems(ClusterSnapshot(self.store.view(), LoopClock().now()))
+        ]
 
     async def crash(self, index=0):
         task = self.tasks()[index]

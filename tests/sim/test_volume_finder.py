@@ -289,11 +289,11 @@ def test_a_drawn_sequence_keeps_the_promise(seed: int) -> None:
     [
         (reports, "is_counted_on", "a prune on a drained home", "pruned"),
         (scheduler, "has_paths", "a renamed service keeps its directory", "empty"),
-        (hazards, "_split", "a writer comes to spread readers", "silent split"),
+        (hazards, "split_copies", "a writer comes to spread readers", "silent split"),
     ],
 )
 def test_the_finder_notices_a_missing_rule(
     monkeypatch: pytest.MonkeyPatch, module: object, rule: str, case: str, kind: str
 ) -> None:
-    monkeypatch.setattr(module, rule, lambda *_: [] if rule == "_split" else False)
+    monkeypatch.setattr(module, rule, lambda *_: [] if rule == "split_copies" else False)
     assert run(CASES[case].split("; ")).kind == kind

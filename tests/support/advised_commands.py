@@ -39,9 +39,9 @@ def in_python(source: str) -> Iterator[Advised]:
 
     def visit(node: ast.AST) -> Iterator[Advised]:
         match node:
-            case ast.Call(func=ast.Name(id="command" | "update" as name)) if has_remedies:
+            case ast.Call(func=ast.Name(id="command" | "update_command" as name)) if has_remedies:
                 words = tuple(_text(one, constants) for one in node.args)
-                if name == "update":
+                if name == "update_command":
                     words = "service", "update", *words[1:], "SERVICE"
                 yield Advised(node.lineno, words, is_whole=True)
             case ast.Call(func=called) if (

@@ -8,7 +8,7 @@ from common.model.task import Task
 from common.verdict import State
 from manager.api.services import status_of
 from manager.diagnosis import volume_problems
-from manager.diagnosis.problems import service_problems
+from manager.diagnosis.service_problems import check_service
 from manager.diagnosis.survey import Survey
 from manager.store.store import Store, View
 from manager.verdicts import progress
@@ -21,7 +21,7 @@ def errors_of(view: View, service: Service) -> list[str]:
     """Leave out the standing errors about files and backups: the service runs in spite of them."""
     down = {node.id for node in view.all(Node) if node.status.state is NodeState.DOWN}
     tasks = view.find(Task, service_id=service.id)
-    found = service_problems(Survey(view), service, tasks, status_of(service, tasks, down), [])
+    found = check_service(Survey(view), service, tasks, status_of(service, tasks, down), [])
     if not (errors := [one for one in found if one.severity == "error"]):
         return []
     backups = (

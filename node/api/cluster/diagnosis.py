@@ -26,6 +26,7 @@ PAUSE_S = 0.25  # shortest time between two messages to a client of `watch`, in 
 LOOK_S = 5.0  # after this many seconds without a change in the store, look for new problems
 
 if TYPE_CHECKING:
+    from manager.diagnosis.snapshot import ClusterSnapshot
     from manager.history.timeline import TimelineEntry
     from manager.manager import Manager
     from manager.store.change import Event
@@ -51,28 +52,17 @@ class DiagnosisRoutes:
 
     async def problems(self, request: web.Request) -> web.StreamResponse:
         """List the problems of the cluster, or only those of `service`, the worst first."""
-        # Imported on first use, because only managers need them.
-        from manager.api.manager_status import managers_of
-        from manager.diagnosis.every_problem import every_problem
+        # Imported on first use, because only managers need it.
+        from manager.diagnosis.checks import diagnose
 
         manager = leading_manager(self._daemon)
         service = request.query.get("service", "")
         wanted = manager.api.services.get(service) if service else None
-        view, managers = manager.store.view(), managers_of(manager.raft.status)
+        snapshot = _snapshot(manager, self._daemon.clock)
         with acting_as(None):  # the proxy belongs to no stack
             whole = manager.store.view()
-        now, own_id = self._daemon.clock.now(), self._daemon.swarm.node_id
-        found = await every_problem(
-            view,
-            whole,
-            managers,
-            _timeline(manager),
-            now,
-            own_id,
-            only=wanted,
-            traffic=manager.recent_traffic,
-        )
-        return json_response(found)
+        own_id, traffic = self._daemon.swarm.node_id, manager.recent_traffic
+        return json_response(await diagnose(snapshot, whole, own_id, only=wanted, traffic=traffic))
 
     async def history(self, request: web.Request) -> web.StreamResponse:
         """List the events of the last hour, or only those of `service`, oldest first."""
@@ -167,8 +157,6 @@ class DiagnosisRoutes:
 async def _changes(manager: "Manager", clock: Clock, own_id: str) -> AsyncGenerator[object, None]:
     """Yield an overview of the cluster, and then each change, while `manager` leads."""
     # Imported on first use, because only managers need them.
-    from manager.api.manager_status import managers_of
-    from manager.diagnosis.every_problem import other_problems
     from manager.diagnosis.overview import KINDS, Overview
     from manager.diagnosis.route_watch import RouteWatch
     from manager.store.watch import WatchLagged
@@ -177,15 +165,11 @@ async def _changes(manager: "Manager", clock: Clock, own_id: str) -> AsyncGenera
     with manager.store.watch(kinds=KINDS) as watcher, closing(routes):
         overview = Overview(manager.store.view())
         while manager.is_leader:
-            managers, history = managers_of(manager.raft.status), _timeline(manager)
-            view = manager.store.view()
+            snapshot = _snapshot(manager, clock)
             with acting_as(None):  # the proxy belongs to no stack
                 whole = manager.store.view()
-            now = clock.now()
-            others = [*other_problems(view, now, history), *routes.problems(view, whole, now)]
-            changes = await overview.update(
-                view, managers, history, others, trying_routes=routes.has_untried
-            )
+            probed = routes.problems(snapshot.view, whole, snapshot.now)
+            changes = await overview.update(snapshot, probed, trying_routes=routes.has_untried)
             if changes.says_something:
                 yield changes
             await asyncio.sleep(PAUSE_S)
@@ -194,6 +178,15 @@ async def _changes(manager: "Manager", clock: Clock, own_id: str) -> AsyncGenera
                 overview.observe(_visible(manager, watcher.take()))
             except WatchLagged:
                 overview = Overview(manager.store.view())
+
+
+def _snapshot(manager: "Manager", clock: Clock) -> "ClusterSnapshot":
+    # Imported on first use, because only managers need them.
+    from manager.api.manager_status import managers_of
+    from manager.diagnosis.snapshot import ClusterSnapshot
+
+    managers = managers_of(manager.raft.status)
+    return ClusterSnapshot(manager.store.view(), clock.now(), managers, _timeline(manager))
 
 
 def _timeline(manager: "Manager") -> "list[TimelineEntry]":

@@ -36,7 +36,7 @@ async def before_start(daemon: Backend, stack: StackSpec) -> list[str]:
             paths = known[image]
         if paths is None:  # the next version of an image mostly has the same
             paths = rule.reported(tasks)
-        found += rule.worded(spec, rule.losses(spec, paths))
+        found += rule.worded(rule.losses(Service(id="", spec=spec), paths))
     return found
 
 

@@ -13,13 +13,15 @@ from common.model.node import Availability, Node
 from common.model.service import ReplicatedService, Service, ServiceMode, ServiceSpec
 from common.model.stack import StackSpec
 from common.model.task import Placement, TaskState
+from common.protocol.problem import Problem
 from manager.api.nodes import find_node
-from manager.diagnosis.problems import Problem, all_problems
-from manager.diagnosis.volume_change_problems import volume_change_problems
+from manager.diagnosis.checks import run_checks
+from manager.diagnosis.snapshot import ClusterSnapshot
 from manager.local_volumes import copies
 from manager.local_volumes.prepared import Progress
 from manager.local_volumes.removal import VolumeRemoval
 from manager.restores.request import RestoreRequest
+from tests.support.memory_proposer import LoopClock
 from tests.support.volume_finder.cluster import AGENT_S, Cluster
 from tests.support.volume_finder.compose_file import STACK
 from tests.support.volume_finder.judge import Judge
@@ -39,8 +41,7 @@ class Commands:
 
     def why(self) -> list[Problem]:
         view = self._cluster.store.view()
-        found = [*all_problems(view, [], []), *volume_change_problems(view)]
-        return sorted(found, key=lambda problem: problem.severity)
+        return run_checks(ClusterSnapshot(view, LoopClock().now()))
 
     def specs(self) -> list[ServiceSpec]:
         return [service.spec for service in self._cluster.api.services.list({})]

@@ -17,7 +17,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from common.model import extension_labels as labels
 from common.model.service import ServiceSpec
-from manager.diagnosis.problems import Problem
+from common.protocol.problem import Problem
 from tests.support.volume_finder.machines import Container, Copy, Machine, Use
 
 SLOT = "{{.Task.Slot}}"

@@ -4,7 +4,7 @@ import re
 import shlex
 from typing import NamedTuple
 
-from manager.diagnosis.problems import Problem
+from common.protocol.problem import Problem
 
 _MACHINE = re.compile(r"(?<![\w-])m\d\b")
 # Outside quotes, a command ends with a sentence, a comma or a bracket.

@@ -24,7 +24,7 @@ from typing import Any
 from common.errors import ShoalError
 from common.model.node import Availability, Node, NodeState
 from common.model.task import TaskState
-from manager.diagnosis.problems import Problem
+from common.protocol.problem import Problem
 from manager.store.view import View
 from tests.support.volume_finder import remedies
 from tests.support.volume_finder.cluster import Cluster

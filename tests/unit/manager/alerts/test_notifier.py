@@ -11,12 +11,13 @@ from common.errors import Conflict
 from common.ids import Ids
 from common.model.alert import Alert, NewAlert
 from common.model.node import NodeState
+from common.protocol.problem import Problem
 from manager.alerts import news, notifier
 from manager.alerts.notifier import Notifier
 from manager.alerts.webhook import Delivery
 from manager.api.alerts import Alerts
-from manager.diagnosis.every_problem import other_problems
-from manager.diagnosis.problems import Problem
+from manager.diagnosis.checks import run_checks
+from manager.diagnosis.snapshot import ClusterSnapshot
 from tests.support.memory_proposer import LoopClock
 from tests.unit.manager.orchestrator.conftest import full_world
 
@@ -58,7 +59,11 @@ class Receivers:
         return self.messages, self.beats
 
     def warnings(self):
-        return list(other_problems(self.world.store.view(), LoopClock().now()))
+        return [
+            one
+            for one in run_checks(ClusterSnapshot(self.world.store.view(), LoopClock().now()))
+            if one.kind == "alert"
+        ]
 
 
 @pytest.fixture
@@ -177,7 +182,7 @@ async def test_a_diagnosis_that_fails_is_told_and_ends_no_error(heard, monkeypat
     await heard.world.node("n1", state=DOWN)
     await heard.after(120)
     with monkeypatch.context() as patch:
-        patch.setattr(notifier, "every_problem", fail)
+        patch.setattr(notifier, "diagnose", fail)
         [text], beats = await heard.after(3600)
     assert ("\nerror alerts: " in text, "ended" in text, beats) == (True, False, 0)
     [text], _ = await heard.after(3600)
@@ -190,7 +195,7 @@ async def test_very_many_errors_do_not_hide_the_next_one(heard, monkeypatch):
     async def find(*_, **__):
         return problems
 
-    monkeypatch.setattr(notifier, "every_problem", find)
+    monkeypatch.setattr(notifier, "diagnose", find)
     assert len((await heard.after(600))[0]) == 1
     problems.append(error("db"))
     [text], _ = await heard.after(600)

@@ -17,6 +17,7 @@ from common.protocol.local_volumes import VolumeReply
 from manager.backups.plans import Plans
 from manager.backups.runner import Backups
 from manager.diagnosis.backup_problems import backup_problems
+from manager.diagnosis.snapshot import ClusterSnapshot
 from manager.restores.front import Restores
 from manager.restores.request import RestoreRequest
 from tests.support.memory_proposer import LoopClock
@@ -131,7 +132,7 @@ class Nodes:
         return [task for task in self.tasks if task.action == action]
 
     def why(self):
-        found = backup_problems(self.store.view(), self.clock.now())
+        found = backup_problems(ClusterSnapshot(self.store.view(), self.clock.now()))
         return {(one.name, one.severity, one.text) for one in found}
 
 

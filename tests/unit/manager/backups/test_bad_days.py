@@ -24,6 +24,7 @@ from manager.alerts.news import LASTING_S, Errors
 from manager.backups import coverage, runner
 from manager.backups.recovery_report import closing_lines
 from manager.diagnosis.backup_problems import backup_problems
+from manager.diagnosis.snapshot import ClusterSnapshot
 from tests.unit.manager.backups.repository import KIT, error_of, nodes
 from tests.unit.manager.local_volumes.disks import disks, other
 from tests.unit.manager.orchestrator.conftest import full_world
@@ -56,7 +57,7 @@ async def db(disks, nodes):
 def alerts(nodes):
     errors = Errors(0, ())
     for at in (0, LASTING_S):
-        errors.see(backup_problems(nodes.store.view(), nodes.clock.now()), at)
+        errors.see(backup_problems(ClusterSnapshot(nodes.store.view(), nodes.clock.now())), at)
     return errors.news(()).lines
 
 
@@ -79,7 +80,7 @@ async def test_lost_data_sends_an_alert_and_keeps_its_last_version(disks, nodes,
     await asyncio.sleep(3 * DAY)
     assert alerts(nodes) == ("warning data: the volume may have lost its data",)
     assert good in nodes.snapshots
-    [problem] = backup_problems(nodes.store.view(), nodes.clock.now())
+    [problem] = backup_problems(ClusterSnapshot(nodes.store.view(), nodes.clock.now()))
     assert f"restore --version {version_of(good.made_at)} data" in str(problem.remedy)
     with pytest.raises(Conflict, match=f"add --version {version_of(good.made_at)}"):
         await nodes.restore("db")

@@ -22,7 +22,8 @@ from common.protocol.local_volumes import SET_ASIDE
 from manager.access.guard import AccessGuard
 from manager.api import service_warnings
 from manager.backups import coverage, runner
-from manager.diagnosis.every_problem import every_problem
+from manager.diagnosis.checks import diagnose
+from manager.diagnosis.snapshot import ClusterSnapshot
 from tests.support import build
 from tests.unit.manager.backups.repository import KIT, error_of, nodes
 from tests.unit.manager.local_volumes.disks import disks, other
@@ -425,7 +426,7 @@ async def test_backups_continue_after_the_clock_was_far_ahead(disks, nodes, monk
 
 async def backup_problems_of(nodes, service):
     view = nodes.store.view()
-    found = await every_problem(view, view, (), (), nodes.clock.now(), "m1", only=service)
+    found = await diagnose(ClusterSnapshot(view, nodes.clock.now()), view, "m1", only=service)
     return [one.name for one in found if one.kind == "backup"]
 
 

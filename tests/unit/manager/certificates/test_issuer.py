@@ -18,6 +18,7 @@ from manager.certificates.account import Settings
 from manager.certificates.authority import Failure, Pending
 from manager.certificates.hosts import all_shown
 from manager.diagnosis.certificate_problems import certificate_problems
+from manager.diagnosis.snapshot import ClusterSnapshot
 from node.metrics.certificate_metrics import certificate_metrics
 from tests.unit.manager.certificates.world import API, APP, DIRECTORY, World
 
@@ -200,8 +201,8 @@ async def test_a_name_with_its_own_certificate_is_not_ordered(world):
     await world.lead(60)
     assert (world.orders(API), world.states()[API]) == ([], "own")
     start, end = der.lifetime(secret.spec.data)
-    assert list(certificate_problems(world.store.view(), start)) == []
-    late = certificate_problems(world.store.view(), end - dt.timedelta(hours=1))
+    assert list(certificate_problems(ClusterSnapshot(world.store.view(), start))) == []
+    late = certificate_problems(ClusterSnapshot(world.store.view(), end - dt.timedelta(hours=1)))
     assert [one.remedy for one in late] == ["store a new one: shoal secret update wildcard FILE"]
     with pytest.raises(Conflict, match="secret wildcard"):
         await account.renew(world.store, world.clock, API)

@@ -13,6 +13,7 @@ from manager.certificates.authority import Advised, Issued, Pending, Placed, Reg
 from manager.certificates.hosts import all_shown
 from manager.certificates.issuer import Issuer
 from manager.diagnosis.certificate_problems import certificate_problems
+from manager.diagnosis.snapshot import ClusterSnapshot
 from tests.support import build
 from tests.support.memory_proposer import LoopClock, memory_store
 
@@ -87,7 +88,7 @@ class World:
         return {one.host: one.state for one in all_shown(self.store.view(), self.clock.now())}
 
     def problems(self):
-        return list(certificate_problems(self.store.view(), self.clock.now()))
+        return list(certificate_problems(ClusterSnapshot(self.store.view(), self.clock.now())))
 
     def orders(self, host=APP):
         return [at for name, at in self.placed if name == host]

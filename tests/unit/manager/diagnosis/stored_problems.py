@@ -1,8 +1,10 @@
 """Diagnoses a store with given objects."""
 
-from manager.diagnosis.problems import all_problems
+from manager.diagnosis.certificate_problems import certificate_problems
+from manager.diagnosis.checks import run_checks
+from manager.diagnosis.snapshot import ClusterSnapshot
 from manager.history.timeline import Timeline
-from tests.support.memory_proposer import memory_store
+from tests.support.memory_proposer import LoopClock, memory_store
 
 
 async def problems(*objects, managers=()):
@@ -12,6 +14,7 @@ async def problems(*objects, managers=()):
         await store.update(lambda tx: [tx.put(item) for item in objects])
         for event in watcher.take():
             timeline.observe(event)
-    found = all_problems(store.view(), managers, timeline)
+    snapshot = ClusterSnapshot(store.view(), LoopClock().now(), managers, [*timeline])
+    found = run_checks(snapshot, skip=[certificate_problems])  # no route has a certificate here
     await store.close()
     return found

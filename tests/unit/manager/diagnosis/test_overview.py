@@ -7,9 +7,10 @@ from common.model.node import NodeState
 from common.model.service import UpdateStatus
 from common.model.task import TaskState
 from manager.diagnosis.overview import KINDS, Overview
+from manager.diagnosis.snapshot import ClusterSnapshot
 from manager.history.timeline import TimelineEntry
 from tests.support import build
-from tests.support.memory_proposer import START, memory_store
+from tests.support.memory_proposer import START, LoopClock, memory_store
 
 
 @pytest.fixture
@@ -34,7 +35,9 @@ async def update_after():
             if objects or remove:
                 await store.update(write)
             overview.observe(watcher.take())
-            return await overview.update(store.view(), [], history)
+            return await overview.update(
+                ClusterSnapshot(store.view(), LoopClock().now(), history=history)
+            )
 
         yield change
     await store.close()

@@ -14,14 +14,18 @@ from common.model.service import PortConfig, UpdateStatus
 from common.model.task import RestartPolicy, TaskState, TaskStatus
 from manager.access.scope import ScopedView
 from manager.api.manager_status import ManagerInfo
-from manager.diagnosis.every_problem import every_problem
+from manager.diagnosis.checks import diagnose, run_checks
 from manager.diagnosis.failure_advice import ways_out
-from manager.diagnosis.problems import all_problems, manager_problems
+from manager.diagnosis.snapshot import ClusterSnapshot
 from manager.history.timeline import Timeline
 from tests.support import build
 from tests.support.memory_proposer import START, memory_store
 from tests.unit.manager.diagnosis.stored_problems import problems
 from worker.proxy import port_wait
+
+
+async def of_managers(managers, nodes):
+    return [one for one in await problems(*nodes, managers=managers) if one.name == "managers"]
 
 
 async def test_a_healthy_cluster_has_no_problems():
@@ -149,7 +153,7 @@ async def test_remedies_name_the_earlier_entry_of_a_machine_by_its_id():
     assert (problem.text, problem.remedy.endswith("--force old")) == ("is down", True)
     states = {"m1": "reachable", "new": "reachable", "old": "unreachable"}
     managers = [ManagerInfo(id, id, "", id == "m1", state) for id, state in states.items()]
-    [problem] = manager_problems(managers, [old, new])
+    [problem] = await of_managers(managers, [old, new])
     assert problem.remedy.endswith("shoal node demote old")
 
 
@@ -157,7 +161,7 @@ async def test_remedies_name_the_earlier_entry_of_a_machine_by_its_id():
     ("reachable", "all_", "severity"),
     [(3, 3, None), (2, 3, "error"), (4, 5, "warning"), (2, 5, "error")],
 )
-def test_lost_managers_are_reported_as_warning_or_error(reachable, all_, severity):
+async def test_lost_managers_are_reported_as_warning_or_error(reachable, all_, severity):
     managers = [
         ManagerInfo(
             f"m{number}", f"r{number}", "", number == 0,
@@ -165,7 +169,7 @@ def test_lost_managers_are_reported_as_warning_or_error(reachable, all_, severit
         )
         for number in range(all_)
     ]  # fmt: skip
-    found = list(manager_problems(managers, [build.node(f"m{all_ - 1}")]))
+    found = await of_managers(managers, [build.node(f"m{all_ - 1}")])
     assert [problem.severity for problem in found] == ([severity] if severity else [])
     if found:
         assert found[0].reasons[0].startswith("no contact with ")
@@ -189,31 +193,31 @@ async def test_a_full_disk_is_an_error_that_is_repeated_when_its_node_is_down():
     [(1, 1, ""), (1, 3, "promote w0 w1"), (2, 0, "add --manager HOST"), (2, 2, "promote w0"),
      (3, 2, "")],
 )  # fmt: skip
-def test_too_few_managers_are_a_warning(managers, workers, remedy):
+async def test_too_few_managers_are_a_warning(managers, workers, remedy):
     infos = [ManagerInfo(f"m{n}", f"r{n}", "", n == 0, "reachable") for n in range(managers)]
-    found = manager_problems(infos, [build.node(f"w{n}") for n in range(workers)])
+    found = await of_managers(infos, [build.node(f"w{n}") for n in range(workers)])
     shown = [(one.severity, one.remedy.partition("shoal node ")[2]) for one in found]
     assert shown == [("warning", remedy)] * bool(remedy)
 
 
-def test_a_manager_with_a_hung_disk_is_not_to_be_started():
+async def test_a_manager_with_a_hung_disk_is_not_to_be_started():
     managers = [ManagerInfo(id, id, "", id == "m1", "reachable") for id in ("m1", "m3")]
     hung = ManagerInfo("m2", "m2", "", False, "unreachable", disk_hangs=True)
-    [problem] = manager_problems([*managers, hung], [])
+    [problem] = await of_managers([*managers, hung], [])
     assert problem.reasons == ("m2 answers, but its disk hangs or is too slow",)
     assert "start" not in problem.remedy
 
 
-def test_a_cluster_without_a_leader_has_a_problem():
+async def test_a_cluster_without_a_leader_has_a_problem():
     """Without a leader, no manager knows which managers are reachable."""
     managers = [
         ManagerInfo(f"m{number}", f"r{number}", "", False, "unknown") for number in (1, 2, 3)
     ]
-    [problem] = manager_problems(managers, [])
+    [problem] = await of_managers(managers, [])
     assert (problem.severity, problem.reasons) == ("error", ("a leader needs 2 of the 3 managers",))
     node = build.node("m2")
     described = replace(node.description, warnings=("a disk is full, that of /",))
-    [problem] = manager_problems(
+    [problem] = await of_managers(
         managers, [replace(node, role=Role.MANAGER, description=described)]
     )
     assert problem.remedy.startswith("free space on m2, whose disk was full; or start")
@@ -287,7 +291,7 @@ async def test_a_crash_loop_is_an_error_between_two_crashes(crashes, run_s, imag
             timeline.observe(event)
     view, now = store.view(), START + dt.timedelta(seconds=run_s)
     await store.close()
-    found = await every_problem(view, view, (), [*timeline], now, "m1")
+    found = await diagnose(ClusterSnapshot(view, now, history=[*timeline]), view, "m1")
     assert [(one.severity, one.text) for one in found] == [
         ("error", "its tasks keep failing")
     ] * is_loop
@@ -352,7 +356,7 @@ async def test_a_node_that_another_stack_has_filled_is_an_error_for_a_restricted
     view = ScopedView(store.view(), caller)
     await store.close()
     with acting_as(caller):
-        [problem] = all_problems(view, [], [])
+        [problem] = run_checks(ClusterSnapshot(view, START))
     assert (problem.severity, problem.remedy) == ("error", "ask an admin to run: shoal why web")
     assert "hidden" not in str(problem)
 
@@ -362,7 +366,7 @@ async def test_a_proxy_that_fails_on_one_node_affects_the_services_with_routes(l
     async def answered(*_):
         return []
 
-    monkeypatch.setattr("manager.diagnosis.every_problem.request_problems", answered)
+    monkeypatch.setattr("manager.diagnosis.checks.probe_routes", answered)
     web = build.service(replicas=0, labels=labels)
     proxy = build.service(routes.PROXY, global_=True, networks=[routes.NETWORK_ID])
     up = build.task(proxy, slot=0, id="a", node="m1", state=TaskState.RUNNING)
@@ -372,7 +376,7 @@ async def test_a_proxy_that_fails_on_one_node_affects_the_services_with_routes(l
     await store.update(lambda tx: [tx.put(item) for item in objects])
     view = store.view()
     await store.close()
-    found = await every_problem(view, view, (), (), START, "m1", only=web)
+    found = await diagnose(ClusterSnapshot(view, START), view, "m1", only=web)
     errors = [one.name for one in found if one.severity == "error"]
     assert errors == [routes.PROXY] * len(labels)
 
@@ -404,7 +408,7 @@ async def test_a_server_that_keeps_ending_with_exit_code_0_is_in_a_crash_loop(po
     await store.update(lambda tx: [tx.put(item) for item in (build.node("m1"), web, *tasks)])
     view = store.view()
     await store.close()
-    found = await every_problem(view, view, (), (), START, "m1")
+    found = await diagnose(ClusterSnapshot(view, START), view, "m1")
     assert [one.text for one in found] == ["its tasks keep failing"] * len(ports)
 
 
@@ -420,5 +424,5 @@ async def test_a_full_disk_affects_the_services_that_run_on_it(full, named):
     await store.update(lambda tx: [tx.put(item) for item in (*nodes, db, old, new)])
     view = store.view()
     await store.close()
-    found = await every_problem(view, view, (), (), START, "m1", only=db)
+    found = await diagnose(ClusterSnapshot(view, START), view, "m1", only=db)
     assert [one.name for one in found] == named

@@ -17,8 +17,8 @@ from common.model.mounts import Mount
 from common.model.node import Availability, Node, NodeState
 from common.model.remedy import command
 from common.model.task import TaskState
-from manager.diagnosis.every_problem import other_problems
-from manager.diagnosis.problems import all_problems
+from manager.diagnosis.checks import run_checks
+from manager.diagnosis.snapshot import ClusterSnapshot
 from tests.support import build
 from tests.support.paths import ROOT
 from tests.unit.manager.diagnosis.cluster import Cluster
@@ -131,7 +131,7 @@ async def problems_with(place, text):
     await cluster.begin()
     await PLACES[place](cluster, text)
     view = cluster.store.view()
-    found = [*all_problems(view, [], []), *other_problems(view, cluster.now)]
+    found = run_checks(ClusterSnapshot(view, cluster.now))
     return msgspec.json.decode(msgspec.json.encode(found))
 
 
@@ -174,11 +174,16 @@ def test_an_f_string_cannot_turn_a_command_into_text():
 
 
 def test_no_remedy_has_a_command_in_a_string():
-    root = ROOT / "manager"
-    others = "volume_rules/hazards.py", "certificates/remedies.py", "certificates/visits.py"
+    others = (
+        "manager/volume_rules/hazards.py",
+        "manager/volume_rules/change_warnings.py",
+        "manager/volume_rules/remedies.py",
+        "manager/certificates/remedies.py",
+        "manager/certificates/visits.py",
+    )
     written = [
         (path.name, one.value)
-        for path in (*root.glob("diagnosis/*.py"), *(root / name for name in others))
+        for path in (*ROOT.glob("manager/diagnosis/*.py"), *(ROOT / name for name in others))
         for one in ast.walk(ast.parse(path.read_text()))
         if isinstance(one, ast.Constant) and re.search(r"(^|[:;] )shoal ", str(one.value))
     ]

@@ -18,6 +18,7 @@ from common.protocol.usage_history import RouteTraffic
 from common.reasons import Reason
 from manager.access.scope import ScopedView
 from manager.diagnosis.crash_problems import crash_problems
+from manager.diagnosis.snapshot import ClusterSnapshot
 from manager.dispatcher import node_status
 from manager.history import incidents, route_incidents
 from manager.history.incident_watch import IncidentWatch
@@ -120,13 +121,13 @@ async def test_a_crash_loop_is_counted_and_reported_without_any_history_of_tasks
     for crashes in range(1, 5):
         await world.end_task(TaskState.FAILED, 5, reason_code=Reason.OUT_OF_MEMORY)
         await world.start_task(20)
-        assert len([*crash_problems(world.store.view(), (), now())]) == (crashes >= 3)
+        assert len([*crash_problems(ClusterSnapshot(world.store.view(), now()))]) == (crashes >= 3)
     assert world.lines() == {
         "shop_web ran out of memory 4 times: a task on m2 was killed",
         "shop_web had no task 4 times, for 20 s in all",
     }
     await asyncio.sleep(60)
-    assert not [*crash_problems(world.store.view(), (), now())]
+    assert not [*crash_problems(ClusterSnapshot(world.store.view(), now()))]
 
 
 @pytest.mark.parametrize(("gap_s", "count"), [(3, 0), (30, 1)])

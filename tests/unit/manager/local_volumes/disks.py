@@ -30,7 +30,8 @@ from common.protocol.local_volumes import (
 from common.version import VERSION
 from manager import leader_loops
 from manager.api.volume_homes import VolumeHomes
-from manager.diagnosis.problems import all_problems
+from manager.diagnosis.service_problems import service_problems
+from manager.diagnosis.snapshot import ClusterSnapshot
 from manager.dispatcher.volume_reports import VolumeReports
 from manager.dry_run.planner import Planner
 from manager.local_volumes.volume_moves import VolumeMoves
@@ -235,7 +236,7 @@ class Disks:
         ]
 
     def why(self, service: Service) -> str:
-        found = all_problems(self.world.store.view(), [], [])
+        found = service_problems(ClusterSnapshot(self.world.store.view(), LoopClock().now()))
         return "\n".join(f"{p.text} | {p.remedy}" for p in found if p.id == service.id)
 
 

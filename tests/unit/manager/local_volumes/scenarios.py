@@ -4,8 +4,10 @@ from common.model.extension_labels import STACK
 from common.model.mounts import Mount
 from common.model.service import Service
 from common.model.task import ContainerSpec
-from manager.diagnosis.problems import all_problems
+from manager.diagnosis.checks import run_checks
+from manager.diagnosis.snapshot import ClusterSnapshot
 from tests.support import build
+from tests.support.memory_proposer import LoopClock
 from tests.unit.manager.local_volumes.disks import NODES, Disks
 from tests.unit.manager.volume_backups.job_cluster import HOURLY, backup_template
 
@@ -44,7 +46,7 @@ def warnings(disks: Disks, service: Service) -> str:
 
 
 def reasons(disks: Disks, service: Service) -> list[str]:
-    found = all_problems(disks.world.store.view(), [], [])
+    found = run_checks(ClusterSnapshot(disks.world.store.view(), LoopClock().now()))
     return [reason for problem in found if problem.id == service.id for reason in problem.reasons]
 
 

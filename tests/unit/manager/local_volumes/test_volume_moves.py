@@ -25,6 +25,7 @@ from common.protocol.local_volumes import (
     PULL,
     SET_ASIDE,
 )
+from manager.diagnosis.snapshot import ClusterSnapshot
 from manager.diagnosis.volume_change_problems import volume_change_problems
 from manager.local_volumes import stored_changes
 from manager.local_volumes.prepared import Prepared
@@ -33,6 +34,7 @@ from manager.store.store import View
 from manager.volume_rules import records
 from tests.support import build
 from tests.support.fake_agents import image_of, running, until
+from tests.support.memory_proposer import LoopClock
 from tests.unit.manager.local_volumes.disks import Disks, other
 from tests.unit.manager.local_volumes.move_cluster import Moving, moving, said_by
 
@@ -464,7 +466,9 @@ async def test_a_move_can_be_cancelled_until_its_copy_is_complete(moving: Moving
         await moving.moves.runner.cancel("data", "another-id")
     assert (await moving.moves.runner.cancel("data")).endswith("Nothing was moved")
     await moving.runs(service, prepared.source.id)
-    assert not [*volume_change_problems(moving.world.store.view())]
+    assert not [
+        *volume_change_problems(ClusterSnapshot(moving.world.store.view(), LoopClock().now()))
+    ]
     moving.volumes.away.add(PLACE)
     steps, _ = await start_copying(moving, service, background=True)
     moving.volumes.may_end.set()
@@ -477,7 +481,12 @@ async def test_a_move_can_be_cancelled_until_its_copy_is_complete(moving: Moving
 
 async def test_why_shows_the_move_of_an_unused_volume_and_its_failure(moving: Moving) -> None:
     def why() -> list[str]:
-        return [problem.text for problem in volume_change_problems(moving.world.store.view())]
+        return [
+            problem.text
+            for problem in volume_change_problems(
+                ClusterSnapshot(moving.world.store.view(), LoopClock().now())
+            )
+        ]
 
     moving.volumes.add("n1")
     moving.volumes.may_end.clear()

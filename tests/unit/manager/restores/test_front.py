@@ -14,9 +14,11 @@ from common.model.service import ReplicatedJob, Service, ServiceMode, ServiceSpe
 from common.model.task import ContainerSpec, ContainerStatus, Task
 from common.protocol import backups as actions
 from common.protocol.local_volumes import REPLACE_PATH, SWAP
+from manager.diagnosis.snapshot import ClusterSnapshot
 from manager.diagnosis.volume_change_problems import volume_change_problems
 from manager.restores.request import RestoreRequest
 from tests.support import build
+from tests.support.memory_proposer import LoopClock
 from tests.unit.manager.backups.repository import error_of, nodes
 from tests.unit.manager.local_volumes.disks import disks
 from tests.unit.manager.orchestrator.conftest import full_world
@@ -89,7 +91,7 @@ async def test_no_volume_of_a_stack_is_replaced_unless_all_are(disks, nodes, sho
     await runner.cancel("shop", id)
     await disks.rest()
     assert (replaced(disks), all_run(disks)) == (set(), True)
-    assert not [*volume_change_problems(nodes.store.view())]
+    assert not [*volume_change_problems(ClusterSnapshot(nodes.store.view(), LoopClock().now()))]
 
 
 async def test_nothing_stops_without_room_for_all_volumes_of_a_node(disks, nodes, shop):

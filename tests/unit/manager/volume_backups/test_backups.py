@@ -18,7 +18,8 @@ from common.model.service import (
     ServiceMode,
 )
 from common.model.task import ContainerSpec, TaskState
-from manager.diagnosis.problems import all_problems
+from manager.diagnosis.checks import run_checks
+from manager.diagnosis.snapshot import ClusterSnapshot
 from manager.specs import extensions
 from manager.specs.task_dirty import constraints
 from manager.store.store import View
@@ -27,7 +28,7 @@ from manager.volume_backups.before_commands import BeforeCommands
 from manager.volume_rules import changes
 from tests.support import build
 from tests.support.fake_agents import until
-from tests.support.memory_proposer import memory_store
+from tests.support.memory_proposer import LoopClock, memory_store
 from tests.unit.manager.local_volumes.move_cluster import Moving
 from tests.unit.manager.orchestrator.conftest import World
 from tests.unit.manager.volume_backups.job_cluster import (
@@ -240,7 +241,10 @@ async def test_the_command_before_a_backup_is_not_left_out_while_a_task_starts()
 
 async def why(world: World) -> str:
     await asyncio.sleep(30)
-    return "".join(f"{p.text}: {p.reasons[0]}" for p in all_problems(world.store.view(), [], []))
+    return "".join(
+        f"{p.text}: {p.reasons[0]}"
+        for p in run_checks(ClusterSnapshot(world.store.view(), LoopClock().now()))
+    )
 
 
 async def test_a_backup_job_that_cannot_be_created_is_a_problem(world: World) -> None:
@@ -284,4 +288,6 @@ async def test_backups_of_a_service_without_a_named_volume_are_a_problem(world: 
     mounts = (Mount(type="bind", source="/srv/db", target="/var/lib/db"),)
     await world.create("db", labels=HOURLY, container_spec=ContainerSpec(image="a", mounts=mounts))
     await asyncio.sleep(60)
-    assert [one.text for one in all_problems(world.store.view(), [], [])] == ["gets no backups"]
+    assert [
+        one.text for one in run_checks(ClusterSnapshot(world.store.view(), LoopClock().now()))
+    ] == ["gets no backups"]

@@ -19,8 +19,8 @@ from common.model.task import ContainerSpec, RestartPolicy, Task, TaskState
 from common.model.volume import CopyState, VolumeCopy, VolumeRecord
 from common.protocol.dispatcher import LogLine
 from common.protocol.local_volumes import SWAP
-from manager.diagnosis.problems import all_problems
-from manager.diagnosis.volume_change_problems import volume_change_problems
+from manager.diagnosis.checks import run_checks
+from manager.diagnosis.snapshot import ClusterSnapshot
 from manager.restores.empty_restores import Sizes, refused
 from manager.restores.front import Restores
 from manager.restores.request import RestoreRequest
@@ -113,7 +113,7 @@ class Restoring:
 
     def why(self) -> str:
         view = self.world.store.view()
-        found = [*all_problems(view, [], []), *volume_change_problems(view)]
+        found = run_checks(ClusterSnapshot(view, LoopClock().now()))
         return "\n".join(f"{p.name}: {p.text} | {p.reasons} | {p.remedy}" for p in found)
 
 
@@ -155,7 +155,10 @@ async def test_a_failed_restore_changes_nothing(cluster: Restoring) -> None:
     await cluster.moving.runs(service, "n1")
     assert cluster.files()["data"] == 1000
     assert "try again: shoal volume restore --version snapshot-7 db;" in cluster.why()
-    said = [one.remedy for one in all_problems(cluster.world.store.view(), [], [])]
+    said = [
+        one.remedy
+        for one in run_checks(ClusterSnapshot(cluster.world.store.view(), LoopClock().now()))
+    ]
     assert ("repeat the restore of db" in said[0], "--force" in "".join(said)) == (True, False)
     cluster.world.agents.fails.clear()
     await cluster.restore()

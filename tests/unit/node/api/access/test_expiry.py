@@ -4,14 +4,15 @@ import datetime as dt
 
 from common.model.access import Access, AccessRole
 from manager.alerts.news import Errors
-from manager.diagnosis.every_problem import other_problems
+from manager.diagnosis.checks import run_checks
+from manager.diagnosis.snapshot import ClusterSnapshot
 
 
 async def test_why_and_alerts_warn_two_weeks_ahead_and_heartbeats_go_on(api):
     [created] = {one.created_at for one in await add(api, ci=90, brief=7)}
 
     def problems(days):
-        found = other_problems(api.store.view(), created + dt.timedelta(days=days))
+        found = run_checks(ClusterSnapshot(api.store.view(), created + dt.timedelta(days=days)))
         return [one for one in found if one.kind == "access"]
 
     assert problems(75) == []

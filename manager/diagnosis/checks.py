@@ -1,0 +1,113 @@
+"""Lists the checks, and runs them."""
+
+import asyncio
+import dataclasses
+from collections.abc import Callable, Iterable, Sequence
+
+from common.apart import calculate
+from common.model.extension_labels import ROUTE, STACK
+from common.model.node import Node
+from common.model.service import Service
+from common.model.task import Task, TaskState
+from common.protocol.problem import Problem
+from common.reasons import Reason
+from manager.diagnosis.access_problems import access_problems
+from manager.diagnosis.alert_problems import alert_problems
+from manager.diagnosis.backup_problems import backup_problems, backups_needed_by
+from manager.diagnosis.certificate_problems import certificate_problems, visit_problems
+from manager.diagnosis.crash_problems import crash_problems
+from manager.diagnosis.deployment_problems import deployment_problems
+from manager.diagnosis.manager_problems import manager_problems
+from manager.diagnosis.node_problems import host_name_problems, node_problems
+from manager.diagnosis.path_problems import concerns, path_problems
+from manager.diagnosis.route_problems import traffic_problems, tried_routes
+from manager.diagnosis.service_problems import service_problems
+from manager.diagnosis.snapshot import ClusterSnapshot
+from manager.diagnosis.volume_change_problems import volume_change_problems
+from manager.routes import proxy_service
+from manager.routes.traffic import Traffic
+from manager.store.view import View
+
+# A check does no I/O. It may run in a thread, and for a console up to four times a second.
+Check = Callable[[ClusterSnapshot], Iterable[Problem]]
+
+CHECKS: Sequence[Check] = (
+    manager_problems,
+    host_name_problems,
+    path_problems,
+    node_problems,
+    service_problems,
+    crash_problems,
+    certificate_problems,
+    access_problems,
+    deployment_problems,
+    volume_change_problems,
+    backup_problems,
+    alert_problems,
+)
+
+
+def run_checks(snapshot: ClusterSnapshot, *, skip: Sequence[Check] = ()) -> list[Problem]:
+    """Return errors before warnings, and both in the order of `CHECKS`."""
+    found = (problem for check in CHECKS if check not in skip for problem in check(snapshot))
+    return sorted(found, key=lambda problem: problem.severity)
+
+
+async def diagnose(
+    snapshot: ClusterSnapshot,
+    whole: View,
+    own_id: str,
+    *,
+    only: Service | None = None,
+    traffic: Traffic | None = None,
+) -> list[Problem]:
+    """Run the checks, and probe the routes. With `only`, return what affects this service.
+
+    `whole` also has what the caller may not see, such as the proxy. `own_id` is this node's id.
+    """
+    view = snapshot.view
+    steps = view.count(Task) * view.count(Node)
+    found = await calculate(
+        steps, lambda: _run_checks_for(snapshot, only) if only else run_checks(snapshot)
+    )
+    routed = [only] if only else view.find(Service, routed=True)
+    probed = await probe_routes(whole, routed, own_id)
+    errors = [one for one in found if one.severity == "error"]
+    found += probed
+    if traffic is not None:
+        found += traffic_problems(view, routed, traffic, probed + errors, snapshot.now)
+    return sorted(found, key=lambda problem: problem.severity)
+
+
+def _run_checks_for(snapshot: ClusterSnapshot, service: Service) -> list[Problem]:
+    view = snapshot.view
+    # A probe tries one proxy, but visitors come through all of them.
+    proxy = proxy_service.find(view) if ROUTE in service.spec.labels else None
+    found = run_checks(dataclasses.replace(snapshot, focus=[*filter(None, (service, proxy))]))
+    of_proxy = [one for one in found if proxy and one.id == proxy.id and one.severity == "error"]
+    tasks = view.find(Task, service_id=service.id)
+    nodes = {task.node_id for task in tasks if task.desired_state is TaskState.RUNNING}
+    backups = backups_needed_by(view, service)
+    return [one for one in found if _affects(one, service, nodes, backups)] + of_proxy
+
+
+def _affects(problem: Problem, service: Service, node_ids: set[str], backups: set[str]) -> bool:
+    return (
+        problem.id == service.id
+        # On a full disk, a task still counts as running while its writes fail.
+        or (problem.id in node_ids and problem.reason_code == Reason.DISK_FULL)
+        or (problem.kind, problem.name) == ("stack", service.spec.labels.get(STACK))
+        or (problem.kind == "backup" and problem.name in backups)
+        or concerns(problem.kind, problem.name, service)
+    )
+
+
+async def probe_routes(whole: View, routed: Sequence[Service], own_id: str) -> list[Problem]:
+    """Return the problems that only requests to the routes of `routed` show. It takes seconds.
+
+    Do not filter them by service: those of the proxy affect every route.
+    """
+    inside, outside = await asyncio.gather(
+        tried_routes(whole, routed, own_id), visit_problems(whole, routed)
+    )
+    return inside + outside

@@ -1,0 +1,101 @@
+"""Finds managers that have no leader, are unreachable, or are too few."""
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from functools import partial
+
+from common.model.node import Node, NodeState, Role
+from common.model.remedy import OR, Words, command
+from common.protocol.problem import Problem
+from common.reasons import Reason
+from manager.diagnosis.advice import listed
+from manager.diagnosis.node_problems import full_disk_warnings
+from manager.diagnosis.snapshot import ClusterSnapshot
+from manager.queries.nodes import name_of
+
+_problem = partial(Problem, kind="cluster", name="managers")
+
+
+def manager_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
+    """Yield a problem if no manager leads, some with a vote are unreachable, or they are too few.
+
+    Its severity is "error" if the cluster cannot be changed now, or could not be changed after the
+    loss of one more manager.
+
+    Only the leader knows which managers are reachable. So on another manager, unreachable ones are
+    not found.
+    """
+    managers, nodes = snapshot.managers, snapshot.nodes
+    voters = [one for one in managers if one.votes]
+    names = {node.id: name_of(node) for node in nodes}
+    lost_ids = [one.node_id for one in voters if one.reachability == "unreachable"]
+    lost = [names.get(id, id) for id in lost_ids]
+    quorum = len(voters) // 2 + 1
+    if voters and not any(one.leader for one in managers):
+        # Without a leader, a manager cannot report its pause. But it has warned before.
+        full = [name_of(n) for n in nodes if n.role is Role.MANAGER and full_disk_warnings(n)]
+        free = f"free space on {listed(full)}, whose disk was full" + OR if full else ""
+        yield _problem(
+            severity="error",
+            text="there is no leader; nothing in the cluster can be changed",
+            reasons=(f"a leader needs {quorum} of the {len(voters)} managers",),
+            remedy=free
+            + "start the other managers. If they are permanently lost, see what one of the "
+            "remaining managers has: "
+            + command("swarm", "init", "--force-new-cluster", "--dry-run"),
+        )
+        return
+    if not lost:
+        yield from _too_few_managers(len(managers), nodes)
+        return
+    spare = len(voters) - len(lost) - quorum
+    effect = "" if spare > 0 else "; if one more is lost, nothing in the cluster can be changed"
+    if spare < 0:
+        effect = "; nothing in the cluster can be changed"
+    full = [name_of(node) for node in nodes if name_of(node) in lost and _is_paused(node)]
+    hung = [names.get(one.node_id, one.node_id) for one in voters if one.disk_hangs]
+    silent = [name for name in lost if name not in (*full, *hung)]
+    reasons = [f"{name} has no space for its Raft log" for name in full]
+    ways = [f"free space on {listed(full)}"] if full else []
+    if hung:
+        reasons += (f"{name} answers, but its disk hangs or is too slow" for name in hung)
+        ways.append(f"check the disk and the kernel's log of {listed(hung)}")
+    if silent:
+        reasons.append(f"no contact with {', '.join(silent)}")
+        ways.append(f"start {listed(silent)}")
+    counts = Counter(names.values())  # a machine that has joined again has two entries
+    typed = [name if counts[name] < 2 else id for id, name in zip(lost_ids, lost, strict=True)]
+    yield _problem(
+        severity="warning" if spare > 0 else "error",
+        text=f"{len(voters) - len(lost)} of {len(voters)} managers can be reached{effect}",
+        reasons=tuple(reasons),
+        remedy=", and ".join(ways)
+        + OR
+        + "promote other nodes in their place, after: "
+        + command("node", "demote", *typed),
+    )
+
+
+def _too_few_managers(count: int, nodes: Sequence[Node]) -> Iterator[Problem]:
+    """Yield a warning if there are two managers, or one among three nodes."""
+    ready = (node for node in nodes if node.status.state is not NodeState.DOWN)
+    workers = sorted((node for node in ready if node.spec.role is Role.WORKER), key=name_of)
+    missing, names = 3 - count, [name_of(node) for node in nodes]
+    chosen = [name_of(n) if names.count(name_of(n)) == 1 else n.id for n in workers[:missing]]
+    way: Words = "make it three: " + command("node", "promote", *chosen)
+    if count == 1 and len(chosen) == missing:
+        text, lost = "there is one manager", "it"
+    elif count == 2:
+        text, lost = "there are two managers", "either one"
+        way = way if chosen else "add a third: " + command("node", "add", "--manager", "HOST")
+    else:
+        return
+    reason = f"if {lost} fails, nothing can be changed, and no task moves to another node"
+    text += ", but it takes three to tolerate a failure"
+    yield _problem(severity="warning", text=text, reasons=(reason,), remedy=way)
+
+
+def _is_paused(node: Node) -> bool:
+    """Whether the node runs, but its manager waits for space on the disk."""
+    is_paused = bool(node.description.warnings_of(Reason.MANAGER_PAUSED))
+    return is_paused and node.status.state is not NodeState.DOWN

@@ -1,0 +1,110 @@
+"""Finds nodes that are down, report warnings, or have mistyped labels or the same name."""
+
+from collections import Counter
+from collections.abc import Iterator
+from functools import partial
+
+from common.model.node import Node, NodeState, Role
+from common.model.remedy import Words, command
+from common.protocol.problem import Problem
+from common.reasons import Reason
+from manager.diagnosis import (
+    label_advice,
+)
+from manager.diagnosis.advice import REASONS_MAX, listed, start
+from manager.diagnosis.snapshot import ClusterSnapshot
+from manager.queries.nodes import name_of, successor, to_type
+from manager.store.view import View
+from manager.volume_rules import homes
+
+_HOMES = command("volume", "homes")
+_KEEP = "do not remove it before its files are rescued or restored; see: " + _HOMES
+
+
+def host_name_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
+    names = Counter(name_of(n) for n in snapshot.nodes if n.status.state is NodeState.READY)
+    for name in sorted(name for name, count in names.items() if count > 1):
+        yield Problem(
+            severity="warning",
+            kind="cluster",
+            name="host names",
+            text=f"{names[name]} nodes are called {name}, so commands need their ids",
+            remedy="give each machine a host name of its own, and restart shoald there",
+        )
+
+
+def node_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
+    for node in snapshot.nodes:
+        yield from check_node(snapshot.view, node)
+
+
+def check_node(view: View, node: Node) -> Iterator[Problem]:
+    """Yield a problem if the node is down, has reported warnings, or has mistyped labels."""
+    name = name_of(node)
+    problem = partial(Problem, kind="node", id=node.id, name=name)
+    full = full_disk_warnings(node)
+    others = [one for one in node.description.warnings if one not in full]
+    if found := label_advice.slips_of(view, node):
+        yield problem(
+            severity="warning",
+            text="has a label that looks mistyped",
+            reasons=tuple(slip.text for slip in found[:REASONS_MAX]),
+            remedy=label_advice.correction(view, node, found),
+        )
+    if node.status.state is NodeState.DOWN:
+        kept = listed(homes.only_on(view, node), REASONS_MAX)
+        volumes = f"it has the only files of {kept}" if kept else ""
+        again = successor(view, node.id, name)
+        if not kept and again is not None and again.status.addr == node.status.addr:
+            yield problem(
+                severity="warning",
+                text="has joined again, and its earlier entry is left",
+                since=node.status.down_since or node.updated_at,
+                remedy=_removal(view, node),
+            )
+            return
+        yield problem(
+            severity="error",
+            text="is down",
+            since=node.status.down_since or node.updated_at,
+            reasons=(
+                *filter(None, (node.status.message, volumes)),
+                *(f"its last warning: {one}" for one in (*full, *others)[:REASONS_MAX]),
+            ),
+            tried="its tasks move to other nodes, as soon as their services allow that",
+            remedy=start(node)
+            + ". If it is permanently gone: "
+            + (_KEEP if kept else _removal(view, node)),
+        )
+        return
+    if full:
+        yield problem(
+            severity="error",
+            text="has a full disk",
+            reason_code=Reason.DISK_FULL.value,
+            reasons=tuple(full[:REASONS_MAX]),
+            remedy="free space on that machine; nothing has to be restarted. To see what uses it, "
+            "run there: " + command("system", "df", "--verbose"),
+        )
+    if others:
+        warnings = tuple(others[:REASONS_MAX])
+        has_copy = bool(node.description.warnings_of(Reason.NODE_CLONED))
+        yield problem(
+            severity="warning",
+            text="has a copy" if has_copy else "reports what does not work there",
+            reasons=warnings,
+            remedy=f"run on the copy, not on {node.status.addr}: "
+            + command("swarm", "leave", "--force")
+            if has_copy
+            else "run on that machine: " + command("check"),
+        )
+
+
+def _removal(view: View, node: Node) -> Words:
+    name = to_type(view, node.id)
+    demote = command("node", "demote", name) + "; " if node.role is Role.MANAGER else ""
+    return demote + command("node", "rm", "--force", name)
+
+
+def full_disk_warnings(node: Node) -> list[str]:
+    return node.description.warnings_of(Reason.DISK_FULL, Reason.MANAGER_PAUSED)

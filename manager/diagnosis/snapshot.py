@@ -1,0 +1,27 @@
+"""Defines the input of every check."""
+
+import dataclasses
+import datetime as dt
+import functools
+from collections.abc import Sequence
+
+from common.model.node import Node
+from common.model.service import Service
+from manager.api.manager_status import ManagerInfo
+from manager.history.timeline import TimelineEntry
+from manager.store.view import View
+
+
+@dataclasses.dataclass(frozen=True)
+class ClusterSnapshot:
+    """The cluster at one moment, as far as the caller may see it."""
+
+    view: View
+    now: dt.datetime
+    managers: Sequence[ManagerInfo] = ()
+    history: Sequence[TimelineEntry] = ()  # of the last hour
+    focus: Sequence[Service] = ()  # if there are any, a check may skip the other services
+
+    @functools.cached_property
+    def nodes(self) -> list[Node]:
+        return self.view.find(Node)
