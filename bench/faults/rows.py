@@ -12,6 +12,7 @@ from bench.faults.site import JOB, POLL_S, SOLO, Site, state
 from bench.faults.visitors import Record
 from lab.api import wait_until
 from lab.namespaces import LabError
+from lab.routes import Client
 
 HICCUP_S = 10.0
 _AWAY_S = 16.0
@@ -174,10 +175,12 @@ def _lose_path(site: Site, record: Record) -> None:
 
 def _lose_quorum(site: Site, record: Record) -> None:
     pid = site.pid(site.wanted(SOLO)[0], site.home)
-    site.manager.cut()
-    site.third.cut()
-    time.sleep(5)
-    site.home.exec("kill", "-KILL", str(pid))
+    # The task cannot finish closing this connection, so its network namespace outlives it.
+    with Client(site.cluster, site.manager.ip, 80).websocket("solo.test"):
+        site.manager.cut()
+        site.third.cut()
+        time.sleep(5)
+        site.home.exec("kill", "-KILL", str(pid))
     record.mark("crash")
 
 
@@ -271,7 +274,7 @@ ROWS = {
     "quorum": Row(
         title="a task crashes without a quorum",
         act=_lose_quorum,
-        kinds=("page", "solo"),
+        kinds=("page", "solo", "port"),
         outcomes=(promises.pages_answer_without_quorum, promises.all_answer_in_the_end),
         limits=(promises.dead_tasks_are_avoided_in_time,),
         nodes=("m2",),

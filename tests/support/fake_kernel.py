@@ -137,6 +137,7 @@ class FakeKernel:
         monkeypatch.setattr(netns, "read_sysctl", lambda name: "")
         monkeypatch.setattr(dataplane, "Notifications", _no_notifications)
         monkeypatch.setattr(netns, "udp_and_tcp", lambda address: (_bound(1), _bound(0)))
+        monkeypatch.setattr(netns, "count_tcp_sockets", lambda: 0)
         monkeypatch.setattr(netns, "cookie", lambda sock: sock.getsockname()[1])
         monkeypatch.setattr(socket_lb, "HashMap", lambda *sizes: FakeHashMap(self, *sizes))
         monkeypatch.setattr(socket_lb, "Hooks", FakeHooks)

@@ -8,6 +8,7 @@ other.
 import asyncio
 import errno
 import os
+import re
 import socket
 import sys
 from collections.abc import Callable, Iterator
@@ -160,6 +161,14 @@ def cookie(sock: socket.socket) -> int:
     The kernel never uses such a number again.
     """
     return int.from_bytes(sock.getsockopt(socket.SOL_SOCKET, _SO_NETNS_COOKIE, 8), sys.byteorder)
+
+
+def count_tcp_sockets() -> int:
+    """Count the listeners and connections in the calling thread's namespace, without TIME_WAIT."""
+    text = Path("/proc/thread-self/net/sockstat").read_text()
+    with suppress(FileNotFoundError):  # IPv6 is disabled
+        text += Path("/proc/thread-self/net/sockstat6").read_text()
+    return sum(map(int, re.findall(r"TCP6?: inuse (\d+)", text)))
 
 
 def udp_and_tcp(address: str) -> tuple[socket.socket, socket.socket]:

@@ -592,8 +592,19 @@ class Namespace:
             channel.close()
         os.close(self._descriptor)
 
+    def may_linger(self) -> bool:
+        """Whether TCP sockets other than the resolver's may keep the namespace after `destroy`.
+
+        A closed connection whose peer does not answer does so for minutes.
+        """
+        try:
+            with self.inside():
+                return netns.count_tcp_sockets() > (self.tcp is not None)
+        except OSError:
+            return True
+
     def destroy(self) -> None:
-        """Remove the namespace. The kernel deletes its links when no process is left in it."""
+        """Remove the namespace. The kernel deletes its links when no process or socket is left."""
         netns.forget(self._path)
         self.close()
 

@@ -498,8 +498,9 @@ class SandboxManager:
         """
         record, namespace = self.records.get(container_id), self.namespaces.get(container_id)
         if record is not None and namespace is not None:
+            lingers = namespace.may_linger()
             if children := [
-                endpoint.name for endpoint in record.legs if _must_go_first(endpoint, record)
+                leg.name for leg in record.legs if _must_go_first(leg, record, lingers=lingers)
             ]:
                 with suppress(OSError):
                     namespace.disconnect(children)
@@ -560,14 +561,16 @@ def _reached_at(endpoints: Iterable[Endpoint]) -> Iterator[str]:
             yield endpoint.address6.partition("/")[0]
 
 
-def _must_go_first(endpoint: Endpoint, record: SandboxRecord) -> bool:
-    """Whether to delete the link at once, and not later with its namespace.
+def _must_go_first(endpoint: Endpoint, record: SandboxRecord, *, lingers: bool) -> bool:
+    """Whether to delete the link at once, which takes 30 ms, and not later with its namespace.
 
     This is needed if something that the link uses may soon be used again: the parent interface of a
     macvlan or ipvlan link; on a bridge, a MAC or address that the user chose; or any address, if
-    other containers stay in the sandbox. A closed connection whose peer is gone keeps the namespace
-    for minutes, and what it sends makes the bridge deliver to the old link.
+    other containers stay in the sandbox, or its namespace `lingers`. The old link would get the
+    frames of the next one with its MAC. Only the bridge of an overlay is told each MAC's port.
     """
+    if lingers and not endpoint.overlay_subnets:
+        return True
     own = (item for item in record.spec.attachments if item.network_id == endpoint.network_id)
     if endpoint.local and any(item.address or item.address6 or item.mac for item in own):
         return True
