@@ -40,6 +40,7 @@ async def follow(
     """
     cookies: dict[str, str] = {}  # some sites redirect to the same URL until they have one
     to: URL | None = None
+    seen = []
     with contextlib.suppress(aiohttp.ClientError, OSError, ValueError, NoAddress):
         async with (
             asyncio.timeout(deadline_s),
@@ -52,6 +53,10 @@ async def follow(
                     return reply
                 if to.path != url.path or not to.raw_host or not may_lead_to(to.raw_host):
                     return reply
+                # Through a distant CDN, all of REDIRECTS_MAX would not fit into the deadline.
+                if (hop := (url, to, dict(cookies))) in seen:
+                    break
+                seen.append(hop)
                 is_other, url = to.raw_host != url.raw_host, to
                 if is_other:
                     address, cookies = (await addresses_of(to.raw_host.removesuffix(".")))[0], {}

@@ -156,3 +156,11 @@ async def test_a_visit_finds_only_what_keeps_all_visitors_out(net, page, said):
     found = await visits._visit(route, {APP, WWW})
     assert said in f"{found.reason} {found.remedy!s}" if said else found is None
     assert set(net.asked) <= net.pages.keys()
+
+
+@pytest.mark.parametrize(("redirected", "is_endless"), [(1, False), (2, True)])
+async def test_two_requests_suffice_to_find_a_loop(net, redirected, is_endless):
+    url = f"https://{APP}/"
+    net.pages[url] = lambda _: to(url, 308) if len(net.asked) <= redirected else OURS
+    reply = await redirects.follow("HEAD", URL(url), "127.0.0.1", 60, lambda _: True)
+    assert (reply.is_endless, len(net.asked)) == (is_endless, 2)
